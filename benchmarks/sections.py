@@ -80,7 +80,7 @@ SECTIONS = {
     "rehearsal": Section(
         "benchmarks.rehearsal",
         "Rehearsing a job",
-        "The job has three statements, on SQLAlchemy and Redis. The worker has the defaults of `harness_worker`.",
+        "The job has two statements, on SQLAlchemy and Redis. The worker has the defaults of `harness_worker`.",
     ),
     "observation": Section(
         "benchmarks.observation",

@@ -1,4 +1,4 @@
-"""A job with three statements, and so with ten faults to rehearse."""
+"""A job with two statements, and so with ten faults to rehearse."""
 
 import os
 
@@ -18,6 +18,5 @@ INSERT = text("INSERT INTO bench.ledger (account_id, points) VALUES (:account, :
 
 @harness.job
 def transfer(session: Session, account: int) -> None:
-    session.execute(COUNT, {"account": account})
     session.execute(INSERT, {"account": account, "points": -1})
     session.execute(INSERT, {"account": account, "points": 1})

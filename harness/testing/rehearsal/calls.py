@@ -114,16 +114,19 @@ class RehearsedCall:
         return result
 
     def before_commit(self) -> Callable[[], None]:
-        """Note that a commit is about to be sent. Return a function to call once it has succeeded."""
-        step = HandlerStep(self._reach(is_commit=True), writes=False, commits=True)
+        """Note that the harness is about to commit. Return a function to call once it has succeeded."""
+        step = HandlerStep(self._reach(is_commit=True), writes=False, commits=True, can_fail=False)
         return lambda: self._leave(step)
 
     @contextmanager
-    def committing(self) -> Iterator[None]:
-        """Note a commit that the block sends."""
-        after = self.before_commit()
+    def committing(self, fail: Callable[[], NoReturn]) -> Iterator[None]:
+        """Note a commit of the application that the block sends. Call `fail` instead if an error is due."""
+        position = self._reach(is_commit=True)
+        if self._is_due(FaultKind.error, position):
+            self._has_injected_error = True
+            fail()
         yield
-        after()
+        self._leave(HandlerStep(position, writes=False, commits=True))
 
     def _reach(self, *, is_commit: bool) -> StepPosition:
         place = StepPlace(is_commit, find_lines(self.package))

@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import PurePath
 
 from harness.testing.rehearsal.steps import (
@@ -70,12 +70,15 @@ class Faults:
         commits = [step.position for step in self._steps if step.commits]
         name = "a duplicate during the first run"
         yield _Candidate(PlannedFault(FaultKind.duplicate_during, name, commits[0] if commits else None), _ALWAYS)
-        # Nothing keeps two runs of a tracked task apart, so the moment at which the second starts matters.
-        if self._form is TaskForm.tracked and commits[1:]:
-            yield _Candidate(PlannedFault(FaultKind.duplicate_during, f"{name}'s last commit", commits[-1]), _FIRST)
+        if self._form is TaskForm.tracked:  # nothing keeps its runs apart, so the moment of the duplicate matters
+            for position, _, commit, rank in self._list_passes(self._commits, "commit"):
+                if rank == _FIRST and position != commits[0]:
+                    yield _Candidate(PlannedFault(FaultKind.duplicate_during, f"{name}, at {commit}", position), rank)
 
     def _list_errors(self) -> Iterator[_Candidate]:
-        for position, subject, name, rank in self._list_passes(self._statements, "statement"):
+        own = _group(step for step in self._steps if step.position.place.is_commit and step.can_fail)
+        passes = chain(self._list_passes(self._statements, "statement"), self._list_passes(own, "commit"))
+        for position, subject, name, rank in passes:
             yield _Candidate(PlannedFault(FaultKind.error, f"an error in {name}", position), rank, subject)
         if last := _find_last_write(self._steps):
             name = f"a lasting error in {self._describe(last.place, 'statement')}"
@@ -83,10 +86,10 @@ class Faults:
 
     def _list_kills(self) -> Iterator[_Candidate]:
         # The job's commit follows the handler, which has released its own locks by then.
-        own = [step for step in self._steps if step.position.place.lines]
-        if self._form is TaskForm.one_transaction and (last := _find_last_write(own)):
-            name = f"killed at {self._describe(last.place, 'statement')}"
-            yield _Candidate(PlannedFault(FaultKind.kill_in_handler, name, last), _FIRST)
+        if self._form is TaskForm.one_transaction:
+            for position, _, name, rank in self._list_passes(self._statements, "statement"):
+                if rank == _FIRST and position.place.lines:
+                    yield _Candidate(PlannedFault(FaultKind.kill_in_handler, f"killed at {name}", position), rank)
         for position, subject, name, rank in self._list_passes(self._commits, "commit"):
             yield _Candidate(
                 PlannedFault(FaultKind.kill_before_commit, f"killed before {name}", position), rank, subject

@@ -10,6 +10,7 @@ from celery.canvas import Signature
 from harness.core.lists import read_strings
 from harness.core.text import pluralize
 from harness.testing.rehearsal import remedies
+from harness.testing.rehearsal.backlog import Unfinished
 from harness.testing.rehearsal.callbacks import call
 from harness.testing.rehearsal.faults import Faults
 from harness.testing.rehearsal.journal import Called
@@ -17,7 +18,7 @@ from harness.testing.rehearsal.report import Rehearsal, RehearsalError, Rehearsa
 from harness.testing.rehearsal.runs import End, Raised, RehearsedRun
 from harness.testing.rehearsal.sending import check_signature
 from harness.testing.rehearsal.stage import Stage
-from harness.testing.rehearsal.steps import PlannedFault, TaskForm
+from harness.testing.rehearsal.steps import FaultKind, PlannedFault, TaskForm
 from harness.testing.rehearsal.terminal import show_progress
 
 #: A tracked task's duplicate may take this many times as long as an undisturbed run, and at least these seconds.
@@ -62,6 +63,8 @@ class Rehearser:
         self._script = script
         self._task = ""
         self._overlap = _LEAST_OVERLAP
+        #: Whether the task commits for itself, but has sent no statement that the worker can see.
+        self._is_unseen = False
 
     def rehearse(self) -> Rehearsal:
         """Return the records. Raises RehearsalFailed or RehearsalError."""
@@ -79,6 +82,13 @@ class Rehearser:
                 trials.append(self._try(fault))
         finally:
             show_progress("")
+        if self._is_unseen:
+            ending = "not tried: the task sent no statement through Django or SQLAlchemy"
+            trials.append(
+                Trial(
+                    "an error in a statement", FaultKind.error, Verdict.not_verified, None, None, False, ending, "", ""
+                )
+            )
         rehearsal = Rehearsal(self._task, self._expected.value, tuple(trials), tuple(left_out))
         verdicts = {trial.verdict for trial in trials}
         if rehearsal.failed:
@@ -137,7 +147,8 @@ class Rehearser:
             left_out.append(
                 f"{pluralize(irregular, 'step')} that only one of the undisturbed runs took, as to fill a cache"
             )
-        if not faults.has_statements:
+        self._is_unseen = not faults.has_statements and second.form is not TaskForm.one_transaction
+        if not faults.has_statements and not self._is_unseen:
             left_out.append("errors in statements: the handler sent none through Django or SQLAlchemy")
         left_out += sorted(
             {f"waiting for {each.task}: {each.excuse or 'it is not ready'}" for each in second.postponed}
@@ -156,7 +167,7 @@ class Rehearser:
         if not run.history.count(Called):
             raise RehearsalError(
                 f"The handler of {self._task} was not called. Have prepare() return a new job each time, with a "
-                "fresh ID and unique key, and without an expiry."
+                "fresh ID and unique key, and without an expiry. Check the Worker's database_url too."
             )
         if isinstance(run.value, Raised):
             raise run.value.error
@@ -187,8 +198,8 @@ class Rehearser:
         if verdict is Verdict.wrong:
             remedy = remedies.suggest(fault.kind, run.form, run.history, self._expected.steps)
         ending = run.ending
-        if verdict is Verdict.not_verified and run.end is End.done:
-            ending += f", but {min(self._list_new_work(run))}, which it has sent, still waits"
+        if verdict is not Verdict.right and (waiting := self._list_new_work(run)):
+            ending += f". It has sent {waiting[0].task}, which still waits: {waiting[0].excuse or 'it is not ready'}"
         return Trial(
             fault=fault.name,
             kind=fault.kind,
@@ -210,8 +221,10 @@ class Rehearser:
             return Verdict.not_verified
         if not isinstance(run.value, Raised) and run.value in (self._expected.value, *self._script.accept):
             return Verdict.right
-        return Verdict.not_verified if run.end is End.done and self._list_new_work(run) else Verdict.wrong
+        is_not_ready = run.end is End.done and any(not each.excuse for each in self._list_new_work(run))
+        return Verdict.not_verified if is_not_ready else Verdict.wrong
 
-    def _list_new_work(self, run: RehearsedRun) -> set[str]:
-        """Return the tasks that still wait after this run, but not after an undisturbed one. They may yet finish it."""
-        return {each.task for each in run.postponed} - {each.task for each in self._expected.postponed}
+    def _list_new_work(self, run: RehearsedRun) -> list[Unfinished]:
+        """Return the work that still waits after this run, but not after an undisturbed one."""
+        usual = {each.task for each in self._expected.postponed}
+        return [each for each in run.postponed if each.task not in usual]

@@ -1,11 +1,11 @@
 """Suggest the remedy for a fault that a job has not survived, from what its handler did afterwards."""
 
-from collections.abc import Sequence
-from itertools import dropwhile
+from collections.abc import Iterable, Sequence
+from itertools import dropwhile, takewhile
 
 from harness.testing.rehearsal.backlog import History
 from harness.testing.rehearsal.journal import Called, CallEnded, Fired, JobEvent, Reached
-from harness.testing.rehearsal.steps import FaultKind, HandlerStep, TaskForm
+from harness.testing.rehearsal.steps import FaultKind, HandlerStep, StepPlace, TaskForm
 
 NOT_FIRED = (
     "The job took another path than in the undisturbed runs. Have prepare() create the same situation each time: "
@@ -68,12 +68,19 @@ def suggest(kind: FaultKind, form: TaskForm, history: History, undisturbed: Sequ
         if any(event.caught_error for event in history.select(CallEnded)):
             return _CAUGHT
         return _NOT_RUN_AGAIN if form is TaskForm.tracked else _AFTER_COMMIT
-    if _has_last_write(reruns, undisturbed):
+    if _has_remaining_writes(history.events, reruns, undisturbed):
         return _REPEATED_EFFECT if form is TaskForm.one_transaction else _REPEATED_COMMIT
     return _SURVIVED_ROLLBACK if form is TaskForm.one_transaction else _SKIPPED
 
 
-def _has_last_write(events: Sequence[JobEvent], undisturbed: Sequence[HandlerStep]) -> bool:
-    """Return whether the handler got as far as the last write of an undisturbed run, if that has one."""
+def _has_remaining_writes(
+    events: Sequence[JobEvent], reruns: Sequence[JobEvent], undisturbed: Sequence[HandlerStep]
+) -> bool:
+    """Return whether the reruns got to the last write of an undisturbed run, and to each that the fault had cut off."""
     writes = [step.position.place for step in undisturbed if step.writes]
-    return not writes or any(isinstance(each, Reached) and each.step.position.place == writes[-1] for each in events)
+    before = _list_places(takewhile(lambda event: not isinstance(event, Fired), events))
+    return {*writes[-1:], *(place for place in writes if place not in before)} <= _list_places(reruns)
+
+
+def _list_places(events: Iterable[JobEvent]) -> set[StepPlace]:
+    return {event.step.position.place for event in events if isinstance(event, Reached)}

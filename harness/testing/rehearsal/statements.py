@@ -4,8 +4,8 @@ The wrappers lie below the libraries' listeners and the job's own checks, which 
 """
 
 import sys
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache, partial
@@ -33,18 +33,33 @@ _SAVEPOINTS = (SavepointClause, ReleaseSavepointClause, RollbackToSavepointClaus
 _own_dialects: WeakSet[Dialect] = WeakSet()
 #: Whether SQLAlchemy is querying the server's version and settings for a new engine.
 _INITIALIZING: ContextVar[bool] = ContextVar("harness_rehearsal_initializing", default=False)
+#: Whether the application is inside `harness.database.begin()`. The harness's own transactions have names.
+_UNNAMED: ContextVar[bool] = ContextVar("harness_rehearsal_unnamed", default=False)
 #: The command tag of asyncpg's last statement, which SQLAlchemy reads but does not keep.
 _ASYNCPG_TAG: ContextVar[str] = ContextVar("harness_rehearsal_tag", default="")
 
 
 def note_own_engines() -> None:
-    """Remember the harness's own engines, whose statements get no faults. Call this before the app is imported."""
+    """Remember the harness's own engines, whose transactions get no faults. Call this before the app is imported."""
 
     def create(initialize: Callable[..., None], database: Database, /, *args: Any, **kwargs: Any) -> None:
         initialize(database, *args, **kwargs)
-        _own_dialects.add(database.engine.dialect)
+        _own_dialects.add(dialect := database.engine.dialect)
+        wrap(dialect, "do_commit", lambda commit, pooled: _commit(lambda *_: commit(pooled), dialect, pooled))
 
     wrap(Database, "__init__", create)
+    for name in ("begin", "begin_directly", "autocommit"):
+        wrap(Database, name, _begin)
+
+
+@contextmanager
+def _begin(begin: Callable[..., Any], database: Database, name: str = "", *args: Any, **options: Any) -> Iterator[Any]:
+    token = _UNNAMED.set(not name)
+    try:
+        with begin(database, name, *args, **options) as session:
+            yield session
+    finally:
+        _UNNAMED.reset(token)
 
 
 def watch_statements() -> None:
@@ -68,6 +83,13 @@ def _raise_error(raw: Any) -> NoReturn:
     with closing(open_cursor(raw)) as cursor:  # the statement's own cursor may be a named one
         cursor.execute(_ERROR)
     raise AssertionError("unreachable: PostgreSQL has raised an error")
+
+
+def _fail_commit(raw: Any) -> NoReturn:
+    try:
+        _raise_error(raw)
+    finally:
+        raw.rollback()  # a COMMIT that fails ends its transaction
 
 
 # SQLAlchemy
@@ -140,16 +162,17 @@ def _send(send: Callable[[], Any], cursor: Any, sql: str, parameters: Any, conte
 
 def _commit(commit: Callable[..., None], dialect: Dialect, pooled: Any) -> None:
     call = RehearsedCall.find()
-    if call is None or not _is_independent(dialect, getattr(pooled, "dbapi_connection", pooled)):
+    raw = getattr(pooled, "dbapi_connection", pooled)
+    if call is None or not _is_independent(dialect, raw):
         commit(dialect, pooled)
         return
-    with call.committing():
+    with call.committing(partial(_fail_commit, raw)):
         commit(dialect, pooled)
 
 
 def _is_independent(dialect: Dialect, raw: Any) -> bool:
     """Return whether a connection is the application's, and commits for itself."""
-    return not isinstance(raw, CursorOwner) and dialect not in _own_dialects
+    return _UNNAMED.get() if dialect in _own_dialects else not isinstance(raw, CursorOwner)
 
 
 @cache
@@ -192,7 +215,7 @@ def _execute_django(is_many: bool, execute: Callable[..., Any], wrapper: Any, /,
 
 def _commit_django(commit: Callable[[Any], Any], connection: Any) -> Any:
     call = RehearsedCall.find()
-    if call is None or connection.vendor != "postgresql":
+    if call is None or connection.vendor != "postgresql" or connection.connection is None:
         return commit(connection)
-    with call.committing():
+    with connection.wrap_database_errors, call.committing(partial(_fail_commit, connection.connection)):
         return commit(connection)

@@ -36,11 +36,17 @@ class StepPosition(NamedTuple):
 
 
 class HandlerStep(NamedTuple):
-    """A statement or commit that the handler has reached. A write in autocommit mode also `commits`."""
+    """A statement or commit that the handler has reached.
+
+    Attributes:
+        commits: Whether it is a commit, or a write in autocommit mode.
+        can_fail: False for the commits that the harness makes, whose errors are not the handler's to deal with.
+    """
 
     position: StepPosition
     writes: bool
     commits: bool
+    can_fail: bool = True
 
 
 class FaultKind(StrEnum):
@@ -51,11 +57,11 @@ class FaultKind(StrEnum):
     duplicate_during = "duplicate_during"
     """The message is delivered to a second pool process while the first is about to commit."""
     error = "error"
-    """PostgreSQL raises an error in place of one statement."""
+    """PostgreSQL raises an error in place of one statement, or of one of the task's own commits."""
     lasting_error = "lasting_error"
     """The last writing statement fails until the job is done or dead."""
     kill_in_handler = "kill_in_handler"
-    """The pool process is killed at the handler's last write, in a job that is one transaction."""
+    """The pool process is killed at one of the handler's statements, in a job that is one transaction."""
     kill_before_commit = "kill_before_commit"
     """The pool process is killed just before a commit."""
     kill_after_commit = "kill_after_commit"

@@ -23,7 +23,12 @@ MISTAKES = {
     "one accepted value": (CHARGE, get_balance, {"accept": "failed"}, r"accept=\['failed'\]"),
     "no faults": (CHARGE, get_balance, {"max_faults": 0}, "at least 4"),
     "no time": (CHARGE, get_balance, {"seconds": 0}, "positive number"),
-    "a fault is not reached": (prepare(shop.changes_its_path), get_balance, {}, "1 fault did not fire:\n  an error in"),
+    "a fault is not reached": (
+        prepare(shop.changes_its_path),
+        get_balance,
+        {},
+        "2 faults did not fire:\n  an error in",
+    ),
     "nothing is verified": (prepare(shop.calls_a_bank), get_balance, {"only": "killed after the handler"}, "any fault"),
 }
 

@@ -76,6 +76,22 @@ def test_send_after_the_commit_is_lost(worker):
     assert "harness.enqueue()" in rehearsal.failed[-1].remedy
 
 
+def test_swallowed_commit_fails_although_an_alert_still_waits(worker):
+    [trial] = rehearse_faulty(worker, shop.swallows_a_failed_commit).failed
+    assert trial.fault.startswith("an error in the commit at shop.py:")
+    assert trial.ending.endswith("which still waits: the worker does not consume its queue 'alerts'")
+
+
+def test_statements_on_the_engine_of_the_harness_get_faults(worker):
+    failures = list_failures(rehearse_faulty(worker, shop.uses_the_engine_of_the_harness))
+    assert {("error", 0), ("kill_after_commit", 0)} <= set(failures)
+
+
+def test_unseen_statements_are_not_verified(worker):
+    rehearsal = worker.rehearse(prepare(shop.uses_a_raw_cursor), get_balance)
+    assert [trial.fault for trial in rehearsal.not_verified] == ["an error in a statement"]
+
+
 def test_lasting_error_is_bounded(worker):
     trial = worker.rehearse(prepare(shop.retries_for_ever), get_balance, max_faults=4).lasting_error
     assert (trial.value, trial.was_replayed) == (500, False)
@@ -86,7 +102,7 @@ def test_long_loop_is_left_out(worker):
     rehearsal = worker.rehearse(lambda: shop.loops.s(create_account(), 10_000), get_balance, max_faults=4, seconds=120)
     assert len(rehearsal) == 4
     assert rehearsal.left_out[0].startswith("9,997 faults between the second and the last pass of the statement at")
-    assert re.fullmatch(r"7 more, such as 'an error in .*', because max_faults is 4", rehearsal.left_out[1])
+    assert re.fullmatch(r"8 more, such as 'an error in .*', because max_faults is 4", rehearsal.left_out[1])
 
 
 def test_fallback_can_be_accepted(worker):

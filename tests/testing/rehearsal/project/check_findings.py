@@ -10,7 +10,7 @@ FINDINGS = {
     "stale_lock": ([("kill_before_commit", 0)], "replace the lock with lock="),
     "locked_transaction": ([("kill_in_handler", 0)], "replace a lock with lock="),
     "helper_commits": (
-        [("error", 0), ("lasting_error", 0), ("kill_after_commit", 0), ("kill_before_commit", 0)],
+        [("error", 0)] * 2 + [("lasting_error", 0), ("kill_after_commit", 0), ("kill_before_commit", 0)],
         "flush in helpers",
     ),
     "except_commits": ([("error", 0), ("lasting_error", 0)], "roll back first in an except block"),
@@ -27,7 +27,7 @@ FINDINGS = {
     ),
     "deletes_its_file": ([("kill_before_commit", 0), ("kill_after_handler", 0)], "Delete a file in a second job"),
     "returns_early": (
-        [("error", 0), ("error", 0), ("lasting_error", 0), ("kill_after_commit", 0), ("kill_before_commit", 0)],
+        [("error", 0)] * 3 + [("lasting_error", 0), ("kill_after_commit", 0), ("kill_before_commit", 0)],
         "return early only for the final status",
     ),
 }

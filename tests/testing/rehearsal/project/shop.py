@@ -3,6 +3,7 @@
 import os
 import tempfile
 import time
+from contextlib import closing
 from pathlib import Path
 
 import billiard
@@ -164,6 +165,7 @@ def locked_transaction(session: Session, account: int, cents: int) -> None:
             credit(session, account, cents)
         finally:
             cache.delete(f"lock:{account}")
+    set_status(session, account, "seen")
 
 
 @harness.job(lock="account:{account}")
@@ -265,6 +267,33 @@ def swallows_corrected(account: int, cents: int) -> None:
             raise
 
 
+@harness.job(atomic=False)
+def swallows_a_failed_commit(account: int, cents: int) -> None:
+    with SessionLocal() as session:
+        if harness.once(session, "charge"):
+            credit(session, account, cents)
+        try:
+            session.commit()
+        except DBAPIError:
+            delete_upload.apply_async([account], queue="alerts")
+
+
+@harness.job(atomic=False)
+def uses_the_engine_of_the_harness(account: int, cents: int) -> None:
+    with harness.database.begin() as session:
+        is_new = harness.once(session, "charge")
+    if is_new:
+        with harness.database.begin() as session:
+            credit(session, account, cents)
+
+
+@harness.job(atomic=False)
+def uses_a_raw_cursor(account: int, cents: int) -> None:
+    with closing(engine.raw_connection()) as connection:
+        connection.cursor().execute("UPDATE accounts SET balance = %s WHERE id = %s", [cents, account])
+        connection.commit()
+
+
 @harness.job
 def swallows_in_an_aborted_transaction(session: Session, account: int, cents: int) -> None:
     """PostgreSQL has aborted the transaction, so the job fails although its handler returns."""
@@ -339,11 +368,15 @@ def tracked_unguarded(account, cents):
 
 @app.task
 def tracked_checks_first(account, cents):
-    """Only a duplicate that overlaps it gets past the check."""
+    """Only a duplicate that overlaps its second transaction gets past the check."""
+    with SessionLocal.begin() as session:
+        session.add(Entry(account=account, cents=0))
     with SessionLocal.begin() as session:
         if get_status(session, account) == "pending":
             credit(session, account, cents)
             set_status(session, account, "done")
+    with SessionLocal.begin() as session:
+        session.add(Entry(account=account, cents=0))
 
 
 @app.task(autoretry_for=(DBAPIError,), default_retry_delay=600, acks_late=True, reject_on_worker_lost=True)
