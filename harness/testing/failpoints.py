@@ -322,8 +322,8 @@ def _note_driver(raw: Any, record: Any = None) -> None:
 def _note_proxies() -> None:
     make = ConnectionProxy.__init__
 
-    def init(self: Any, raw: Any) -> None:
-        make(self, raw)
+    def init(self: Any, *args: Any) -> None:
+        make(self, *args)
         _note_driver(self)
 
     ConnectionProxy.__init__ = init  # type: ignore[method-assign]

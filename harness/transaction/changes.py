@@ -53,7 +53,8 @@ class Changes:
 
     def read_reply(self, cursor: Any, sql: str) -> bool:
         """Return whether the server reports that a statement has saved rows. Forget those that it may have undone."""
-        keyword = found[1].upper() if (found := _KEYWORD.match(sql)) else ""
+        if (keyword := sql[:6]) not in _SAVING:  # an ORM's writes need no search
+            keyword = found[1].upper() if (found := _KEYWORD.match(sql)) else ""
         if keyword in ("ROLLBACK", "SAVEPOINT", "RELEASE"):  # which the job may have run on another cursor
             self.pending &= keyword != "ROLLBACK"
             return False

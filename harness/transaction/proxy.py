@@ -38,10 +38,10 @@ class ConnectionProxy(CursorOwner):
     Subclasses redefine what BEGIN, COMMIT and ROLLBACK do.
     """
 
-    def __init__(self, raw: Any) -> None:
+    def __init__(self, raw: Any, guard: TransactionGuard | None = None) -> None:
         self.raw = raw
         self.driver_connection = unwrap(raw)
-        self.guard = TransactionGuard()
+        self.guard = guard or TransactionGuard()
         self.begun = False
         self.before_send: Callable[[], object] | None = None
 

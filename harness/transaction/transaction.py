@@ -531,7 +531,7 @@ class JobTransaction(ABC):
         """Record the rows that a statement of the handler has saved."""
         if self.guard.phase is not Phase.HANDLER or not self.changes.read_reply(cursor, sql) or self.finishing:
             return
-        if not self.changes.is_own(handled := self._find_handled_error()):
+        if (handled := self._find_handled_error()) is None or not self.changes.is_own(handled):
             self.changes.pending = True
         elif not self._is_flushing():  # a flush also sends the changes that preceded the exception
             self.changes.note_handling(handled)

@@ -94,11 +94,10 @@ class JoinedProxy(ConnectionProxy):
     on_close: Callable[[], bool] | None = None
 
     def __init__(self, state: JoinState, *, autocommit: bool) -> None:
-        super().__init__(state.root.raw)
+        super().__init__(state.root.raw, state.observer.guard)
         #: No rollback undoes this connection's statements. They still commit with the job.
         self.autocommit = autocommit
         self.state = state
-        self.guard = state.observer.guard
         self.savepoint_name = new_savepoint_name()
         self.scope = SettingsScope(dict(state.pooled_settings.committed))
         self._in_transaction = False

@@ -220,6 +220,8 @@ class SessionsObserver(JobObserver):
         """Flush the sessions, without hiding their changes from `before_commit` listeners."""
         self.adopt_given()
         for session in list(self.sessions):
+            if not session.in_transaction():  # any change would have begun one
+                continue
             if not self.options.defer_commits or self.transaction.injected or self.options.external:
                 flush_as_commit(session, self.state.as_harness)
             elif list_listeners_to_precede_flush(session):  # a base class decides whether they run
