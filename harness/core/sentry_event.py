@@ -109,7 +109,7 @@ def _skip_dispatch(frames: Sequence[StackFrame]) -> Sequence[StackFrame]:
 
 def _describe_frame(frame: StackFrame, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys that the SDK's own frames have. If a filter misses one and raises, the SDK drops the event."""
-    described = {
+    described: dict[str, Any] = {
         "abs_path": frame.path,
         "filename": filename_for_module(frame.module, frame.path),
         "module": frame.module or "",

@@ -9,7 +9,7 @@ UNVERIFIED = {name for names in OTHER_NAMES.values() for name in names.split()}
 #: The package's own names, which one of its modules uses on an object of another.
 OWN = {
     *("_app_task", "_built", "_call_handler", "_get_live_exchanges", "_misspellings", "_options_in_use"),
-    *("_retry_only", "_session", "_signature_of_handler", "_subscribers"),
+    *("_retry_only", "_session", "_signature_of_handler", "_stack", "_subscribers"),
 }
 
 
