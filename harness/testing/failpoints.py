@@ -310,7 +310,7 @@ def _remember_connections(folder: Path) -> None:
     for kind in (AmqpConnection, RedisConnection):
         _note_opened(kind)
     event.listen(Pool, "connect", _note_driver)
-    _note_proxies()
+    _note_proxies(ConnectionProxy)
     signal.signal(DISCONNECT_SIGNAL, lambda *_: _handle_disconnect_request(folder))
 
 
@@ -319,14 +319,14 @@ def _note_driver(raw: Any, record: Any = None) -> None:
         _drivers.setdefault(unwrap(raw), os.getpid())
 
 
-def _note_proxies() -> None:
-    make = ConnectionProxy.__init__
+def _note_proxies(kind: Any) -> None:
+    make = kind.__init__
 
-    def init(self: Any, *args: Any) -> None:
-        make(self, *args)
+    def init(self: Any, *args: Any, **kwargs: Any) -> None:
+        make(self, *args, **kwargs)
         _note_driver(self)
 
-    ConnectionProxy.__init__ = init  # type: ignore[method-assign]
+    kind.__init__ = init
 
 
 def _note_opened(kind: Any) -> None:
