@@ -13,7 +13,7 @@ app = Celery("rehearsed")
 app.conf.update(task_default_queue="rehearsed", task_time_limit=300)
 harness = Harness(app, sessions=sessionmaker(engine))
 COUNT = text("SELECT count(*) FROM bench.ledger WHERE account_id = :account")
-INSERT = text("INSERT INTO bench.ledger (account_id, points) VALUES (:account, :points)")
+INSERT = text("INSERT INTO bench.ledger (account_id, points, sent) VALUES (:account, :points, 0)")
 
 
 @harness.job
