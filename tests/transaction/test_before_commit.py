@@ -31,7 +31,7 @@ def engine(url):
 
 @pytest.fixture
 def seen():
-    """What an auditing listener on every session has seen at each commit."""
+    """Record the changes that an auditing listener on every session sees at each commit."""
     commits = []
 
     def audit(session):

@@ -20,7 +20,7 @@ _CURABLE_WITH_SQLALCHEMY = {"commit", "coroutine", *_CURABLE, *_ERROR_HANDLING}
 
 @dataclass(frozen=True, slots=True)
 class Deferral:
-    """What a task needs, besides a decorator, for its commits to wait for the job's.
+    """The changes, besides a decorator, that make a task's commits wait for the job's.
 
     Attributes:
         edits: The diff of its function, which may be empty.

@@ -20,7 +20,7 @@ PATIENCE = 3.0
 
 @dataclass(frozen=True)
 class Stage:
-    """What all runs of one rehearsal share.
+    """The state that all runs of one rehearsal share.
 
     Attributes:
         folder: The rehearsal's folder.
