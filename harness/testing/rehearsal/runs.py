@@ -4,6 +4,7 @@ import os
 import signal
 from collections.abc import Callable
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
@@ -59,6 +60,18 @@ class Raised:
         return f"observe raised {self.error!r}"
 
 
+def _take_snapshot(value: Any) -> Any:
+    """Return an equal copy if there is one, because later runs may change the value, as with a mock's list of calls."""
+    with suppress(Exception):  # not every object can be copied
+        if (snapshot := deepcopy(value)) == value:
+            return snapshot
+    if isinstance(value, list):
+        return [_take_snapshot(each) for each in value]
+    if isinstance(value, dict):
+        return {key: _take_snapshot(each) for key, each in value.items()}
+    return tuple(map(_take_snapshot, value)) if type(value) is tuple else value
+
+
 class RehearsedRun:
     """One sending of the job, with at most one fault.
 
@@ -100,7 +113,7 @@ class RehearsedRun:
 
     def observe(self) -> Any:
         try:
-            return call(self._observe, *self._signature.args, **self._signature.kwargs)
+            return _take_snapshot(call(self._observe, *self._signature.args, **self._signature.kwargs))
         except Exception as error:
             return Raised(error)
 

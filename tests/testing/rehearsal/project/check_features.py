@@ -1,6 +1,8 @@
 """Checkpoints, external effects, waits, loops and the report."""
 
 import re
+import threading
+from unittest import mock
 
 import pytest
 import shop
@@ -127,3 +129,24 @@ def test_exception_of_observe_is_a_wrong_value(worker):
 
     with pytest.raises(RehearsalFailed, match="observe raised MultipleResultsFound"):
         worker.rehearse(prepare(shop.unguarded), get_entry, only="killed after the handler")
+
+
+@pytest.mark.parametrize("call", ["charge", mock.call(500)], ids=["plain", "mock"])
+def test_object_that_later_runs_change_is_compared_as_it_was(worker, call):
+    calls = []  # as a mock server keeps them: one list for all runs
+
+    def observe(account, cents):
+        calls[:] = [call] * (get_balance(account) // cents)
+        return get_balance(account) > 0, {"calls": calls}
+
+    with pytest.raises(RehearsalFailed) as failed:
+        worker.rehearse(prepare(shop.unguarded), observe, only="killed after the handler")
+    assert failed.value.rehearsal.expected == (True, {"calls": [call]})
+
+
+@pytest.mark.parametrize("charged", [object(), threading.Lock()], ids=["unequal copy", "no copy"])
+def test_value_without_an_equal_copy_is_compared_itself(worker, charged):
+    def observe(account, cents):
+        return get_balance(account) == cents and charged
+
+    assert worker.rehearse(prepare(shop.charge), observe, only="killed after the handler").expected is charged
