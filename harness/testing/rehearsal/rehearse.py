@@ -150,6 +150,8 @@ class Rehearser:
         self._is_unseen = not faults.has_statements and second.form is not TaskForm.one_transaction
         if not faults.has_statements and not self._is_unseen:
             left_out.append("errors in statements: the handler sent none through Django or SQLAlchemy")
+        if faults.has_statements and not any(step.commits for step in second.steps):
+            left_out.append("faults at commits: the handler made none through Django or SQLAlchemy, and hooks get none")
         left_out += sorted(
             {f"waiting for {each.task}: {each.excuse or 'it is not ready'}" for each in second.postponed}
         )

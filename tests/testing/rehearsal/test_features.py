@@ -4,4 +4,4 @@ from tests.testing.rehearsal.projects import run_checks
 
 
 def test_features_are_rehearsed(tmp_path, database, redis_url):
-    assert "21 passed" in run_checks(tmp_path, database, redis_url, "check_features.py")
+    assert "22 passed" in run_checks(tmp_path, database, redis_url, "check_features.py")

@@ -94,6 +94,11 @@ def test_unseen_statements_are_not_verified(worker):
     assert [trial.fault for trial in rehearsal.not_verified] == ["an error in a statement"]
 
 
+def test_unseen_commit_is_left_out(worker):
+    rehearsal = worker.rehearse(prepare(shop.commits_in_a_hook), get_balance, max_faults=4)
+    assert any(each.startswith("faults at commits: the handler made none") for each in rehearsal.left_out)
+
+
 def test_lasting_error_is_bounded(worker):
     trial = worker.rehearse(prepare(shop.retries_for_ever), get_balance, max_faults=4).lasting_error
     assert (trial.value, trial.was_replayed) == (500, False)

@@ -287,6 +287,21 @@ def uses_the_engine_of_the_harness(account: int, cents: int) -> None:
             credit(session, account, cents)
 
 
+class CommitsOnSuccess(Task):
+    session = SessionLocal()
+
+    def on_success(self, *_):
+        self.session.commit()
+
+    def before_start(self, *_):
+        self.session.rollback()
+
+
+@harness.job(atomic=False, base=CommitsOnSuccess)
+def commits_in_a_hook(account: int, cents: int) -> None:
+    credit(CommitsOnSuccess.session, account, cents)
+
+
 @harness.job(atomic=False)
 def uses_a_raw_cursor(account: int, cents: int) -> None:
     with closing(engine.raw_connection()) as connection:
