@@ -5,11 +5,12 @@ and `deleted` are empty.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.core.edits import copy_containers
 from harness.db.listeners import add_listener
 from harness.transaction.other_sessions import has_changes
 
@@ -47,8 +48,8 @@ def flush_as_commit(session: Session, committing: Callable[[], AbstractContextMa
     add_listener(session, "after_flush", _end_skipping)
 
 
-def _is_ours(listener: Listener) -> bool:
-    return (getattr(listener, "__module__", None) or "").startswith("harness.")
+def _is_ours(value: object) -> bool:
+    return (getattr(value, "__module__", None) or "").startswith("harness.")
 
 
 def _end_skipping(session: Session, *_: object) -> None:
@@ -65,6 +66,7 @@ class _SkippingEvent:
         self.original = dispatch.before_commit.for_modify(dispatch)
         self._called = called
         self._transaction = session.get_transaction()
+        self._info = copy_containers(session.info, {})
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.original, name)
@@ -75,8 +77,16 @@ class _SkippingEvent:
     def __call__(self, session: Session) -> None:
         is_outermost = not session.in_nested_transaction()
         is_same_commit = is_outermost and session.get_transaction() is self._transaction and not has_changes(session)
+        is_same_commit = is_same_commit and not self._has_new_info(session)
         if is_outermost:
             _end_skipping(session)
         for listener in list(self.original):
             if not (is_same_commit and listener in self._called):
                 listener(session)
+
+    def _has_new_info(self, session: Session) -> bool:
+        """Return whether a decorator has since put something in `session.info`, where listeners find their work."""
+        theirs = {key: value for key, value in session.info.items() if not _is_ours(key)}
+        with suppress(Exception):  # a new value may be impossible to compare
+            return bool((self._info | theirs) != self._info)
+        return True

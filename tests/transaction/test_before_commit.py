@@ -125,6 +125,28 @@ def test_listener_sees_the_later_changes_of_a_decorator(run, seen):
     assert seen == [CHANGES, {"new": ["more"]}]
 
 
+def test_listener_finds_what_a_decorator_has_left_in_the_session_info(run, engine):
+    def drain(session):
+        while session.info.get("events"):
+            session.add(Note(text=session.info["events"].pop()))
+
+    def handler(session: Session):
+        session.add(Note(text="added"))
+        session.info["events"] = ["placed"]
+
+    @functools.wraps(handler)
+    def announces(session):
+        handler(session)
+        session.info["events"].append(f"saw {session.get(Note, -1).text}")
+
+    event.listen(Session, "before_commit", drain)
+    try:
+        run(announces)
+    finally:
+        event.remove(Session, "before_commit", drain)
+    assert read_notes(engine) == ["added", "gone", "old", "placed", "saw old"]
+
+
 def test_listener_sees_the_changes_before_and_after_a_checkpoint(run, seen):
     def handler(session: Session, job: Job) -> None:
         change(session)
