@@ -298,7 +298,7 @@ def copy_containers(value: Any, copies: dict[int, Any]) -> Any:
         return copies.get(id(value), value)
     if type(value) in (dict, list):
         return _copy_parts(value, value.copy(), copies)
-    if _may_notify_owner(value):
+    if may_notify_owner(value):
         return value
     try:
         return _copy_parts(value, marks.mark(copy(value), marks.get_marks(value)), copies)
@@ -307,7 +307,7 @@ def copy_containers(value: Any, copies: dict[int, Any]) -> Any:
         return value
 
 
-def _may_notify_owner(value: Any) -> bool:
+def may_notify_owner(value: Any) -> bool:
     """Return whether `copy` would give a container's attributes to a new one, and then fill that with its own methods.
 
     The copy of an ORM relationship would report each item to the original's owner as newly appended.

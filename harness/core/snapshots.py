@@ -18,7 +18,7 @@ from typing import Any
 from uuid import UUID
 
 from harness.core import marks
-from harness.core.edits import ContainerUnpickler, copy_containers, renew_objects
+from harness.core.edits import ContainerUnpickler, copy_containers, may_notify_owner, renew_objects
 from harness.core.validation import Call
 
 #: A handler cannot edit these.
@@ -94,7 +94,7 @@ class _Pickler(pickle.Pickler):
 
 
 def plan_renewal(
-    call: Call, before_hooks: CallSnapshot | None, decode: Callable[[], Call]
+    call: Call, before_hooks: CallSnapshot | None, decode: Callable[[], Call], *, is_pickled: bool = False
 ) -> Callable[[Call], Call] | None:
     """Return a function that renews the objects in a copy of `call`, or None if the message has none.
 
@@ -102,21 +102,53 @@ def plan_renewal(
         call: The arguments, after the hooks and before the first attempt.
         before_hooks: The arguments as they were decoded, or None if the job has no hook that could edit them.
         decode: Decodes the message again.
+        is_pickled: Whether the message is a pickle.
     """
     if before_hooks is None:
-        return partial(_renew, decode, {})
+        return partial(_renew, decode, [])
     decoded = _collect_objects(before_hooks)
     if not decoded and all(each.pickled for each in before_hooks.values()):
         return None
     classes = set(map(type, decoded.values()))
-    edited = {
-        key: snapshot
-        for key, snapshot in take_snapshot(call, classes).items()
-        if key not in before_hooks or not snapshot.is_same(before_hooks[key])
-    }
-    if _collect_objects(edited) and (constants := _find_constants(decoded, decode)):
-        edited = {key: ArgumentSnapshot(value, classes - constants) for key, value in _list(call) if key in edited}
-    return partial(_renew, decode, edited)
+    now = take_snapshot(call, classes)
+    edited = {key: each for key, each in now.items() if key not in before_hooks or not each.is_same(before_hooks[key])}
+    if not edited:
+        return partial(_renew, decode, [])
+    if objects := _collect_objects(edited):
+        constants = _find_constants(decoded, decode)
+        classes = (classes | _find_parts(objects, classes - constants, is_pickled=is_pickled)) - constants
+    values = dict(_list(call))
+    groups = [{key: values[key] for key in keys} for keys in _group_by_objects(now) if keys & edited.keys()]
+    return partial(_renew, decode, [(set(group), ArgumentSnapshot(group, classes)) for group in groups])
+
+
+def _group_by_objects(snapshot: CallSnapshot) -> list[set[int | str]]:
+    """Group the arguments that have objects in common, which they keep only if they are copied together."""
+    groups: dict[int | str, set[int | str]] = {}
+    holders: dict[int, int | str] = {}
+    for key, argument in snapshot.items():
+        groups[key] = {key}
+        linked = {holders.setdefault(each, key) for each in argument.objects}
+        group = {key}.union(*(groups[each] for each in linked))
+        groups |= dict.fromkeys(group, group)
+    return list({id(group): group for group in groups.values()}.values())
+
+
+def _find_parts(objects: Mapping[int, Any], classes: set[type], *, is_pickled: bool) -> set[type]:
+    """Return the classes of what a hook has loaded into the decoded objects, such as an ORM relationship.
+
+    Without pickle the application may rely on their identity, so only a collection that is bound to its owner counts.
+    """
+    by_class: dict[type, list[Any]] = {}
+    for part in ArgumentSnapshot(list(objects.values()), classes).shared:
+        if not isinstance(part, _IMMUTABLE) and (is_pickled or may_notify_owner(part)):
+            by_class.setdefault(type(part), []).append(part)
+    found: set[type] = set()
+    for parts in by_class.values():
+        with suppress(Exception):
+            pickle.dumps(parts, pickle.HIGHEST_PROTOCOL)  # a client with a lock or a connection stays shared
+            found.update(map(type, ArgumentSnapshot(parts).objects.values()))
+    return found
 
 
 def _collect_objects(snapshot: CallSnapshot) -> dict[int, Any]:
@@ -130,7 +162,8 @@ def _find_constants(decoded: Mapping[int, Any], decode: Callable[[], Call]) -> s
     return set()
 
 
-def _renew(decode: Callable[[], Call], edited: CallSnapshot, kept: Call) -> Call:
+def _renew(decode: Callable[[], Call], edited: list[tuple[set[int | str], ArgumentSnapshot]], kept: Call) -> Call:
     values = dict(_list(renew_objects(kept, decode())))
-    values |= {key: edited[key].copy(default=value) for key, value in _list(kept) if key in edited}
+    for keys, snapshot in edited:
+        values |= snapshot.copy(default={key: value for key, value in _list(kept) if key in keys})
     return tuple(values[position] for position in range(len(kept[0]))), {name: values[name] for name in kept[1]}

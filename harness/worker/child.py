@@ -82,6 +82,7 @@ JobCall = tuple[str, str, dict[str, Any], BrokerMessage, Any]
 #: The keys of a request that Celery does not count as custom headers.
 _CANDIDATES = dict.fromkeys((*vars(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"))
 _CELERY_FIELDS = _CANDIDATES.keys() - (Context()._get_custom_headers(_CANDIDATES) or ())
+_PICKLE = "application/x-python-serialize"
 #: A larger result is not stored for the sake of hooks alone.
 _MAX_HOOK_RESULT_BYTES = 1024 * 1024
 _IGNORE_ADVICE = (
@@ -395,7 +396,8 @@ class CurrentDelivery:
             from harness.core.snapshots import plan_renewal
 
             decode = partial(decode_arguments, harness.app, delivery.arrival.message)
-            call.renew = plan_renewal((args, kwargs), self._before_hooks, decode)
+            is_pickled = delivery.arrival.message.content_type == _PICKLE
+            call.renew = plan_renewal((args, kwargs), self._before_hooks, decode, is_pickled=is_pickled)
         try:
             self.outcome = Executor(context, self._attempted or call).run()
         except Unrecorded as error:

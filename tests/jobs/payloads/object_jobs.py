@@ -1,10 +1,11 @@
 """Jobs that edit the objects in their arguments and then meet a deadlock, and jobs that pass on an ORM row."""
 
 import threading
+from functools import cached_property
 
 from kombu.utils.json import register_type
-from sqlalchemy import text
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy import ForeignKey, text
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, make_transient_to_detached, mapped_column, relationship
 
 from harness import Job, JobTask
 from tests.rigs.apps.shop import load, note
@@ -21,11 +22,31 @@ class Entry(Model):
     note: Mapped[str]
 
 
+class Parcel(Model):
+    __tablename__ = "parcels"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    labels: Mapped[list["Label"]] = relationship()
+
+
+class Label(Model):
+    __tablename__ = "labels"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    parcel_id: Mapped[int] = mapped_column(ForeignKey("parcels.id"))
+
+
+class Tally:
+    count = 0
+
+
 class Basket:
     tenant = None
 
     def __init__(self, *lines):
         self.lines = [*lines]
+
+    @cached_property
+    def tally(self):
+        return Tally()
 
 
 class Currency:
@@ -73,15 +94,46 @@ def define(shop):
         assert order.get("lock", LOCK) is getattr(basket, "lock", LOCK) is LOCK
         while basket.lines:
             note(session, job.id, f"{basket.lines.pop()} {order.get('tenant')} {basket.tenant}")
+        deadlock_once(session, job)
+
+    def convert(session: Session, job: Job, order, edit, tenant=None):
+        note(session, job.id, f"{order['currency'] is EURO} {order.get('tenant', tenant)}")
+        deadlock_once(session, job)
+
+    def deadlock_once(session, job):
         if job.id not in seen:
             seen.add(job.id)
             session.execute(text("DO $$ BEGIN RAISE 'deadlock detected' USING errcode = '40P01'; END $$"))
 
-    def convert(session: Session, job: Job, order, edit, tenant=None):
-        note(session, job.id, f"{order['currency'] is EURO} {order.get('tenant', tenant)}")
-        if job.id not in seen:
-            seen.add(job.id)
-            session.execute(text("DO $$ BEGIN RAISE 'deadlock detected' USING errcode = '40P01'; END $$"))
+    class ReadsBasket(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            assert args[0].tally.count == 0
+            args[0].currency = EURO
+
+    def fill(session: Session, job: Job, outer, inner):
+        inner.lines.append(5)
+        deadlock_once(session, job)
+        note(session, job.id, outer.lines[0].lines)
+
+    def add_to_tally(session: Session, job: Job, basket):
+        basket.tally.count += 1
+        deadlock_once(session, job)
+        note(session, job.id, basket.tally.count)
+
+    def price(session: Session, job: Job, basket):
+        deadlock_once(session, job)
+        note(session, job.id, basket.currency is EURO)
+
+    class ReadsLabels(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            with shop.sessions() as session:
+                session.add(args[0])
+                assert not args[0].labels
+
+    def label(session: Session, job: Job, parcel):
+        session.add(parcel)
+        deadlock_once(session, job)
+        parcel.labels.append(Label())
 
     class ReadsRow(JobTask):
         def on_success(self, retval, task_id, args, kwargs):
@@ -107,6 +159,9 @@ def define(shop):
     job(consume)
     job(consume, "consume_edited", base=Edits)
     job(convert, base=Edits)
+    for function in fill, add_to_tally, price:
+        job(function, base=ReadsBasket)
+    job(label, base=ReadsLabels)
     job(place, base=ReadsRow)
     job(ship, defer_commits=True)
     job(ship_first, defer_commits=True)
@@ -117,7 +172,13 @@ def define(shop):
         SERVICE(session)
 
 
+def load_parcel(key):
+    make_transient_to_detached(parcel := Parcel(id=key))
+    return parcel
+
+
 def register():
+    register_type(Parcel, "parcel", lambda parcel: parcel.id, load_parcel)
     register_type(Currency, "currency", lambda _: "EUR", lambda _: EURO)
     register_type(Basket, "basket", lambda basket: basket.lines, lambda lines: Basket(*lines))
 

@@ -9,7 +9,7 @@ from sqlalchemy import ForeignKey, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from harness.core.snapshots import plan_renewal, take_snapshot
-from tests.jobs.payloads.object_jobs import EURO, Basket, define, register
+from tests.jobs.payloads.object_jobs import EURO, Basket, Model, define, load_parcel, register
 from tests.rigs.apps.shop import run
 from tests.rigs.workers import until
 
@@ -54,6 +54,33 @@ def test_immediate_retry_keeps_a_constant_that_the_decoder_returns(shop, registe
     job_id = shop.convert.apply_async((order, edit), ignore_result=True).id
     assert shop.wait_for_outcomes(job_id, 1) == ["completed"]
     assert shop.notes(job_id) == [f"True {tenant}"]
+
+
+def run_to_completion(shop, job, *args, serializer="pickle"):
+    job_id = job.apply_async(args, serializer=serializer, ignore_result=True).id
+    assert shop.wait_for_outcomes(job_id, 1) == ["completed"]
+    return shop.notes(job_id)
+
+
+def test_immediate_retry_keeps_an_object_that_two_arguments_share(shop):
+    inner = Basket()
+    assert run_to_completion(shop, shop.fill, Basket(inner), inner) == ["[5]"]
+
+
+def test_immediate_retry_renews_what_a_hook_has_cached_in_a_pickled_object(shop):
+    assert run_to_completion(shop, shop.add_to_tally, Basket()) == ["1"]
+
+
+def test_immediate_retry_keeps_a_constant_that_a_hook_has_put_in_a_registered_type(shop, registered):
+    assert run_to_completion(shop, shop.price, Basket(), serializer="json") == ["True"]
+
+
+@pytest.mark.parametrize(("serializer", "key"), [("json", 1), ("pickle", 2)])
+def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_loaded(shop, registered, serializer, key):
+    Model.metadata.create_all(shop.state.engine)
+    shop.state.sql("INSERT INTO parcels VALUES (:key)", key=key)
+    run_to_completion(shop, shop.label, load_parcel(key), serializer=serializer)
+    assert shop.state.sql("SELECT count(*) FROM labels WHERE parcel_id = :key", key=key) == [(1,)]
 
 
 class Wrapper:
