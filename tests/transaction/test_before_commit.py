@@ -147,6 +147,23 @@ def test_listener_finds_what_a_decorator_has_left_in_the_session_info(run, engin
     assert read_notes(engine) == ["added", "gone", "old", "placed", "saw old"]
 
 
+@pytest.mark.xfail(strict=True, reason="The listener has run when the handler returned, and no object has changed.")
+def test_listener_runs_after_the_statements_of_a_decorator(engine):
+    found = []
+
+    def handler(session: Session):
+        event.listen(session, "before_commit", lambda _: found.append(set(session.scalars(select(Note.text)))))
+        session.add(Note(text="added"))
+
+    @functools.wraps(handler)
+    def inserts(session):
+        handler(session)
+        session.execute(text("INSERT INTO notes VALUES (-3, 'late')"))
+
+    apply(inserts, engine, None)
+    assert "late" in found[-1]
+
+
 def test_listener_sees_the_changes_before_and_after_a_checkpoint(run, seen):
     def handler(session: Session, job: Job) -> None:
         change(session)

@@ -49,6 +49,17 @@ class Basket:
         return Tally()
 
 
+class Mailer:
+    """Its `__getstate__` edits the object itself, instead of a copy of its attributes."""
+
+    def __getstate__(self):
+        self.client = None
+        return self.__dict__
+
+    def __setstate__(self, state):
+        self.client = "open"
+
+
 class Currency:
     """Its decoder returns a constant, which the application compares by identity."""
 
@@ -124,6 +135,9 @@ def define(shop):
         deadlock_once(session, job)
         note(session, job.id, basket.currency is EURO)
 
+    def mail(session: Session, job: Job, basket, mailer):
+        note(session, job.id, str(mailer.client))
+
     class ReadsLabels(JobTask):
         def before_start(self, task_id, args, kwargs):
             with shop.sessions() as session:
@@ -159,7 +173,7 @@ def define(shop):
     job(consume)
     job(consume, "consume_edited", base=Edits)
     job(convert, base=Edits)
-    for function in fill, add_to_tally, price:
+    for function in fill, add_to_tally, price, mail:
         job(function, base=ReadsBasket)
     job(label, base=ReadsLabels)
     job(place, base=ReadsRow)

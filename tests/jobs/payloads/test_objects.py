@@ -9,7 +9,7 @@ from sqlalchemy import ForeignKey, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from harness.core.snapshots import plan_renewal, take_snapshot
-from tests.jobs.payloads.object_jobs import EURO, Basket, Model, define, load_parcel, register
+from tests.jobs.payloads.object_jobs import EURO, Basket, Mailer, Model, define, load_parcel, register
 from tests.rigs.apps.shop import run
 from tests.rigs.workers import until
 
@@ -81,6 +81,11 @@ def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_loaded(sho
     shop.state.sql("INSERT INTO parcels VALUES (:key)", key=key)
     run_to_completion(shop, shop.label, load_parcel(key), serializer=serializer)
     assert shop.state.sql("SELECT count(*) FROM labels WHERE parcel_id = :key", key=key) == [(1,)]
+
+
+@pytest.mark.xfail(strict=True, reason="The worker pickles the arguments to learn whether a hook has edited them.")
+def test_hook_does_not_make_the_worker_call_getstate(shop):
+    assert run_to_completion(shop, shop.mail, Basket(), Mailer()) == ["open"]
 
 
 class Wrapper:
