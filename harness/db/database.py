@@ -1,5 +1,6 @@
 """`Database`: the one place where the harness opens connections and begins its own transactions."""
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -415,12 +416,25 @@ def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
     vars(engine.dialect)["connect"] = partial(_explain_whitespace, engine.dialect.connect)
     vars(engine.dialect)["do_commit"] = _commit
     event.listen(engine, "connect", WATCHDOG.watch, insert=True)  # a pooler accepts connections for a frozen server
+    event.listen(engine, "connect", partial(_wait_for_dialect, engine.dialect, connect_timeout))
     event.listen(engine, "checkout", WATCHDOG.watch)
     event.listen(engine, "checkout", _finish_setup)
     event.listen(engine, "checkin", WATCHDOG.release)
     event.listen(engine, "checkin", _discard_changed)
     event.listen(engine, "handle_error", _detect_disconnect)
     return engine
+
+
+def _wait_for_dialect(dialect: Any, seconds: float, *_: Any) -> None:
+    """Hold a new connection back while another thread initializes the dialect.
+
+    SQLAlchemy has a lock for this, but creates it on first use, so two threads can each get their own.
+    """
+    deadline = time.monotonic() + seconds
+    while not hasattr(dialect, "default_isolation_level"):
+        if time.monotonic() > deadline:
+            raise dialect.loaded_dbapi.OperationalError("the engine's first connection was not set up in time")
+        time.sleep(0.01)
 
 
 def _explain_whitespace(connect: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

@@ -8,8 +8,10 @@ import threading
 
 import pytest
 from celery import Celery
+from sqlalchemy import text
 
 from harness import JobTask, UsageError
+from harness.db.database import Database
 from tests.rigs.workers import ROOT
 
 DEFINITIONS = ["base", "undeclared", "task_cls", "shared_task", "harness.job", "register_task"]
@@ -48,6 +50,36 @@ def test_sender_imports_redis_before_its_submodules(module):
         assert next(name for name in names if name.partition(".")[0] == "redis") == "redis"
     """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+def test_connection_waits_for_the_thread_that_initializes_the_dialect(database, monkeypatch):
+    """A new pool has a new lock, which leads to the same state as SQLAlchemy's rare race for the first lock."""
+    pool = Database(database)
+    is_initializing, is_connected, levels = threading.Event(), threading.Event(), []
+    read_level = pool.engine.dialect.get_default_isolation_level
+
+    def read_slowly(connection):
+        is_initializing.set()
+        is_connected.wait(1)
+        return read_level(connection)
+
+    def query():
+        with pool.begin("status") as session:
+            levels.append(session.scalar(text("SHOW transaction_isolation")))
+
+    monkeypatch.setattr(pool.engine.dialect, "get_default_isolation_level", read_slowly)
+    first_pool = pool.engine.pool
+    thread = start(query)
+    assert is_initializing.wait(30)
+    pool.dispose()
+    try:
+        query()
+    finally:
+        is_connected.set()
+        thread.join(30)
+        first_pool.dispose()
+        pool.dispose()
+    assert levels == ["read committed"] * 2
 
 
 @pytest.fixture
