@@ -433,7 +433,8 @@ def _wait_for_dialect(dialect: Any, seconds: float, *_: Any) -> None:
     deadline = time.monotonic() + seconds
     while not hasattr(dialect, "default_isolation_level"):
         if time.monotonic() > deadline:
-            raise dialect.loaded_dbapi.OperationalError("the engine's first connection was not set up in time")
+            error = dialect.loaded_dbapi.OperationalError("the engine's first connection was not set up in time")
+            raise with_name("dialect-not-initialized", error)
         time.sleep(0.01)
 
 
