@@ -6,14 +6,14 @@ message again renews those, but drops what a hook has changed. So an argument th
 
 import pickle
 from collections.abc import Callable, Container, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from io import BytesIO
 from operator import is_
-from types import FunctionType
+from types import FunctionType, MemberDescriptorType
 from typing import Any
 from uuid import UUID
 
@@ -25,6 +25,9 @@ from harness.core.validation import Call
 _IMMUTABLE = (date, time, timedelta, Decimal, UUID, Enum, type, FunctionType)
 #: An argument of these types is never replaced by its decoded twin, so it needs no snapshot.
 _SCALARS = (str, int, float, bool, type(None))
+#: The modules of common models, whose pickling edits nothing. Restoring their attributes would triple the cost.
+_HARMLESS_PICKLING = ("pydantic.main", "sqlalchemy.orm.state", "django.db.models.base")
+_CACHED_CLASSES = 1024
 
 
 class ArgumentSnapshot:
@@ -86,11 +89,50 @@ class _Pickler(pickle.Pickler):
             return marks.mark, (marks.plain(obj), found)
         if not isinstance(obj, _IMMUTABLE) and (self._only is None or type(obj) in self._only):
             with suppress(Exception):  # a lock or a connection cannot be pickled
-                if isinstance(reduced := obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL), tuple):
+                if isinstance(reduced := _reduce(obj), tuple):
                     self.copied[id(obj)] = obj
                     return reduced
         self.shared.append(copy_containers(obj, {}))
         return ContainerUnpickler, (len(self.shared) - 1,)
+
+
+class _Trial(pickle.Pickler):
+    """Fails where `pickle.dumps` does, but leaves the objects as they were."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind: type = type(obj)
+        return _reduce(obj) if not isinstance(obj, type) and _has_own_pickling(kind) else NotImplemented
+
+
+def _reduce(obj: Any) -> Any:
+    """Return how to pickle an object, and leave its attributes as they were.
+
+    A `__getstate__` may drop a connection from the object itself, or fill a cache, as that of a `QuerySet` does.
+    """
+    kind: type = type(obj)
+    if not _has_own_pickling(kind):
+        return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    with ExitStack() as restore:
+        for slot in _list_slots(kind):
+            with suppress(AttributeError):  # it is empty
+                restore.callback(slot.__set__, obj, slot.__get__(obj))
+        with suppress(AttributeError, TypeError):  # it has only slots
+            attributes = object.__getattribute__(obj, "__dict__")
+            object.__setattr__(obj, "__dict__", attributes.copy())
+            restore.callback(object.__setattr__, obj, "__dict__", attributes)
+        return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+
+
+@lru_cache(_CACHED_CLASSES)
+def _has_own_pickling(kind: type) -> bool:
+    methods = (getattr(kind, name) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
+    return any(isinstance(each, FunctionType) and each.__module__ not in _HARMLESS_PICKLING for each in methods)
+
+
+@lru_cache(_CACHED_CLASSES)
+def _list_slots(kind: type) -> list[MemberDescriptorType]:
+    members = (each for base in kind.__mro__ if "__slots__" in vars(base) for each in vars(base).values())
+    return [each for each in members if isinstance(each, MemberDescriptorType)]
 
 
 def plan_renewal(
@@ -146,7 +188,7 @@ def _find_parts(objects: Mapping[int, Any], classes: set[type], *, is_pickled: b
     found: set[type] = set()
     for parts in by_class.values():
         with suppress(Exception):
-            pickle.dumps(parts, pickle.HIGHEST_PROTOCOL)  # a client with a lock or a connection stays shared
+            _Trial(BytesIO(), pickle.HIGHEST_PROTOCOL).dump(parts)  # a client with a lock or a connection stays shared
             found.update(map(type, ArgumentSnapshot(parts).objects.values()))
     return found
 

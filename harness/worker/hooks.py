@@ -38,6 +38,8 @@ from harness.worker.monitoring import is_traceback_redacted
 from harness.worker.sentry_broker import reuse_connection_for_sentry
 
 log = logging.getLogger("harness")
+#: The packages whose `task_prerun` receivers edit no argument.
+_READ_ONLY_RECEIVERS = ("celery.fixups.", "harness.")
 
 _BUILD_LOCK = PerProcess(threading.Lock)
 
@@ -114,8 +116,10 @@ def _replaces_last_retry(error: Exception) -> bool:
 
 
 def may_edit_arguments(job: JobTask) -> bool:
-    """Return whether a hook or a signal's receiver gets the job's arguments before its handler."""
-    return bool(signals.task_prerun.receivers) or _has_own_hook(job, "before_start")
+    """Return whether one of the application's hooks or receivers gets the job's arguments before its handler."""
+    receivers = signals.task_prerun._live_receivers(job)
+    is_theirs = (not str(getattr(each, "__module__", "")).startswith(_READ_ONLY_RECEIVERS) for each in receivers)
+    return any(is_theirs) or _has_own_hook(job, "before_start")
 
 
 def _has_own_hook(job: JobTask, name: str) -> bool:

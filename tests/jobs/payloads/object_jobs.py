@@ -3,6 +3,7 @@
 import threading
 from functools import cached_property
 
+from celery.signals import task_prerun
 from kombu.utils.json import register_type
 from sqlalchemy import ForeignKey, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, make_transient_to_detached, mapped_column, relationship
@@ -58,6 +59,38 @@ class Mailer:
 
     def __setstate__(self, state):
         self.client = "open"
+
+
+class SlottedMailer:
+    __slots__ = ("client", "unused")
+
+    def __getstate__(self):
+        self.client = None
+        return "state"
+
+    def __setstate__(self, state):
+        self.client = "open"
+
+
+class ReducedMailer:
+    def __init__(self):
+        self.client = "open"
+
+    def __reduce__(self):
+        vars(self).pop("client", None)
+        return ReducedMailer, ()
+
+
+class MailerSettings(Mailer, dict): ...
+
+
+class Counted:
+    """Counts how often this process has pickled one."""
+
+    pickles = 0
+
+    def __getstate__(self):
+        Counted.pickles += 1
 
 
 class Currency:
@@ -138,6 +171,17 @@ def define(shop):
     def mail(session: Session, job: Job, basket, mailer):
         note(session, job.id, str(mailer.client))
 
+    class AddsMailer(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            args[0].mailer = Mailer()
+            args[0].mailer.client = "open"
+
+    def mail_basket(session: Session, job: Job, basket):
+        note(session, job.id, str(basket.mailer.client))
+
+    def count_pickles(session: Session, job: Job, counted):
+        note(session, job.id, counted.pickles)
+
     class ReadsLabels(JobTask):
         def before_start(self, task_id, args, kwargs):
             with shop.sessions() as session:
@@ -172,9 +216,17 @@ def define(shop):
 
     job(consume)
     job(consume, "consume_edited", base=Edits)
+    job(consume, "consume_signalled")
+
+    @task_prerun.connect(sender=shop.harness.app.tasks["consume_signalled"], weak=False)
+    def edit_arguments(task, task_id, args, kwargs, **_):
+        Edits.before_start(task, task_id, args, kwargs)
+
     job(convert, base=Edits)
     for function in fill, add_to_tally, price, mail:
         job(function, base=ReadsBasket)
+    job(mail_basket, base=AddsMailer)
+    job(count_pickles)
     job(label, base=ReadsLabels)
     job(place, base=ReadsRow)
     job(ship, defer_commits=True)

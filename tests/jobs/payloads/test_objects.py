@@ -9,7 +9,19 @@ from sqlalchemy import ForeignKey, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from harness.core.snapshots import plan_renewal, take_snapshot
-from tests.jobs.payloads.object_jobs import EURO, Basket, Mailer, Model, define, load_parcel, register
+from tests.jobs.payloads.object_jobs import (
+    EURO,
+    Basket,
+    Counted,
+    Mailer,
+    MailerSettings,
+    Model,
+    ReducedMailer,
+    SlottedMailer,
+    define,
+    load_parcel,
+    register,
+)
 from tests.rigs.apps.shop import run
 from tests.rigs.workers import until
 
@@ -39,6 +51,7 @@ def registered(monkeypatch):
         ("consume_edited", "dictionary", "acme None"),
         ("consume_edited", "object", "None acme"),
         ("consume_edited", "replace", "None None"),
+        ("consume_signalled", "object", "None acme"),
     ],
 )
 def test_immediate_retry_gets_objects_as_the_hook_left_them(shop, registered, serializer, name, edit, tenants):
@@ -83,9 +96,22 @@ def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_loaded(sho
     assert shop.state.sql("SELECT count(*) FROM labels WHERE parcel_id = :key", key=key) == [(1,)]
 
 
-@pytest.mark.xfail(strict=True, reason="The worker pickles the arguments to learn whether a hook has edited them.")
-def test_hook_does_not_make_the_worker_call_getstate(shop):
-    assert run_to_completion(shop, shop.mail, Basket(), Mailer()) == ["open"]
+@pytest.mark.parametrize("kind", [Mailer, SlottedMailer, ReducedMailer])
+def test_getstate_does_not_edit_an_argument_of_a_job_with_a_hook(shop, kind):
+    assert run_to_completion(shop, shop.mail, Basket(), kind()) == ["open"]
+
+
+def test_getstate_does_not_edit_a_client_that_a_hook_has_put_in_an_argument(shop):
+    assert run_to_completion(shop, shop.mail_basket, Basket()) == ["open"]
+
+
+@pytest.mark.xfail(strict=True, reason="`copy` calls it, to keep the dictionary for an immediate retry.")
+def test_getstate_does_not_edit_a_subclass_of_dict(shop):
+    assert run_to_completion(shop, shop.mail, Basket(), MailerSettings()) == ["open"]
+
+
+def test_job_without_hooks_never_calls_getstate(shop):
+    assert run_to_completion(shop, shop.count_pickles, Counted()) == ["0"]
 
 
 class Wrapper:
