@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from harness.deprecated import imports as _imports
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 _EXPORTS = {
     "harness.app": ["Harness"],
