@@ -79,6 +79,8 @@ class Worker:
         self.variant = variant
         self.node = f"{variant}@bench"
         self.log = folder / f"{variant}.log"
+        # Earlier workers of the same name have written to this log, and said that they were ready.
+        self._log_offset = self.log.stat().st_size if self.log.exists() else 0
         python = PEERS if spec.kind in IN_PEERS else Path(sys.executable)
         command = [str(python), "-m", "celery", "-A", "benchmarks.apps.worker", "worker", "--loglevel=INFO"]
         command += [f"--concurrency={concurrency}", f"--hostname={self.node}", "--without-gossip", "--without-mingle"]
@@ -88,7 +90,7 @@ class Worker:
     def await_ready(self, seconds: float = 60.0) -> None:
         """Wait until the worker is ready. Raises ServiceError with the end of its log."""
         ready = f"the {self.variant} worker is ready"
-        self.process.wait_until(lambda: b" ready." in self.log.read_bytes(), seconds, ready)
+        self.process.wait_until(lambda: b" ready." in self.log.read_bytes()[self._log_offset :], seconds, ready)
 
     def stop(self) -> None:
         """Warm shutdown; SIGKILL to all its processes after 15 s."""
