@@ -11,7 +11,7 @@ bench.failing = $(RUN) benchmarks.failing $(PUBLISH) ## Measure dead letters, re
 bench.footprint = $(RUN) benchmarks.footprint $(PUBLISH) ## Count the connections, processes and idle queries of one and of six workers (5 min)
 bench.headline = $(RUN) benchmarks --headline $(PUBLISH) ## Measure only the headline profiles (5 min)
 bench.history = $(RUN) benchmarks.history $(PUBLISH) ## Measure the run history's disk, WAL, searches and effect on throughput (3 min)
-bench.kills = $(RUN) benchmarks.kills $(PUBLISH) ## Count the tasks that run twice when a worker is killed, on every pool (20 min) [ARGS="--pool gevent"]
+bench.kills = $(RUN) benchmarks.kills $(PUBLISH) ## Count the tasks that run twice when a worker is killed, on every pool (4 min) [ARGS="--pool gevent"]
 bench.limits = $(RUN) benchmarks.limits $(PUBLISH) ## Measure what limits cost, and how fully a backlog uses them
 bench.no-broker = $(RUN) benchmarks.no_broker $(PUBLISH) ## Measure harness:// beside Redis and other queues in PostgreSQL (5 min)
 bench.observation = $(RUN) benchmarks.observation $(PUBLISH) ## Measure the CPU time that observation adds to a tracked task
@@ -21,7 +21,7 @@ bench.rehearsal = $(RUN) benchmarks.rehearsal $(PUBLISH) ## Measure how long the
 bench.relay = $(RUN) benchmarks.relay $(PUBLISH) ## Measure the relay's latency and throughput (5 min per broker)
 bench.scale = $(RUN) benchmarks.scale $(call option,--rows,ROWS) $(PUBLISH) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
 bench.stalls = $(RUN) benchmarks.stalls $(PUBLISH) ## Measure jobs behind many tenants, a backlog, a fan-out, a lock and a long snapshot (5 min)
-bench.steady = $(RUN) benchmarks.steady $(PUBLISH) ## Measure the CPU time and statements of a job at ten a second (5 min) [ARGS="--revision HEAD~1"]
+bench.steady = $(RUN) benchmarks.steady $(PUBLISH) ## Measure the CPU time and statements of a job at ten a second (6 min) [ARGS="--revision HEAD~1"]
 bench.throughput = $(RUN) benchmarks $(PUBLISH) ## Compare jobs with plain Celery in each profile (45 min) [ARGS="--profile bare"]
 bench.waiting = $(RUN) benchmarks.waiting $(PUBLISH) ## Measure the throughput and connections of jobs that wait for a slow service (4 min)
 

@@ -51,7 +51,7 @@ def build_figures(times: dict[str, list[float]], rows: int) -> list[Figure]:
 @results_option
 def main(rows: int, seconds: int, results: Path | None) -> None:
     end_on_sigterm()
-    recording = Recording("console", results)
+    recording = Recording("console", results, rounds=1)
     with closing(Servers()) as servers, tempfile.TemporaryDirectory() as folder:
         place = Place(servers.databases().make())
         try:

@@ -238,7 +238,8 @@ def compare_web_processes(broker: str, rounds: int = 7) -> Iterator[Figure]:
     for at, (label, digits) in enumerate((("CPU seconds to start", 2), ("Memory (RSS, MiB)", 1), ("Modules", 0))):
         for column, samples in zip(("Plain Celery", "Harness"), kinds.values(), strict=True):
             value = statistics.median(sample[at] for sample in samples)
-            yield Figure("A Django process that sends a plain task", label, column, f"{value:.{digits}f}")
+            table = "A Django process that sends a plain task"
+            yield Figure(table, label, column, f"{value:.{digits}f}", details={"rounds": rounds})
 
 
 def compare_fleets(stage: Stage, setup: str, seconds: float, workers: int) -> Iterator[Figure]:
@@ -274,7 +275,7 @@ def main() -> None:
     parser.add_argument("--elected", action="store_true", help="measure only an elected worker")
     parser.add_argument("--results", type=Path, help=RESULTS_HELP)
     options = parser.parse_args()
-    recording = Recording("footprint", options.results)
+    recording = Recording("footprint", options.results, rounds=1)
     is_full_run = not (options.web or options.large or options.elected)
     with prepared("redis", max_connections=str(100 + 5 * options.workers)) as stage:
         recording.note_server(stage.sql)

@@ -48,13 +48,13 @@ def count_repeats(spec: Spec, stage: Stage, concurrency: int, share: float, paus
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]}, help=__doc__)
-@click.option("--kills", type=click.IntRange(1, 1000), default=40, show_default=True, help="Kills of each worker.")
+@click.option("--kills", type=click.IntRange(1, 1000), default=10, show_default=True, help="Kills of each worker.")
 @click.option("--pool", "pools", type=click.Choice([*CONCURRENCY]), multiple=True, help="By default, every pool.")
 @click.option("--concurrency", type=click.IntRange(1, 64), help="Tasks at once. By default, it depends on the pool.")
 @results_option
 def main(kills: int, pools: tuple[str, ...], concurrency: int | None, results: Path | None) -> None:
     shares = random.Random(0)
-    recording = Recording("kills", results)
+    recording = Recording("kills", results, kills)
     with prepared("redis") as stage:
         recording.note_server(stage.sql)
         for pool in pools or CONCURRENCY:

@@ -22,16 +22,17 @@ from tests.rigs.servers import Servers, end_on_sigterm
 COLUMNS = BROKERS | {"postgresql": "`harness://`"}
 
 
-def measure_cost(cluster: Cluster, plan: Plan) -> Iterator[tuple[str, str]]:
+def measure_cost(cluster: Cluster, plan: Plan, column: str) -> Iterator[Figure]:
     rates = measures.measure_rates(cluster, plan)
     for kind in ("concurrency", "rate"):
         ratio = median([limited / free for limited, free in zip(rates[kind], rates["none"], strict=True)])
-        yield f"Throughput under a {kind} limit that is never reached, relative to no limit", str(ratio)
+        row = f"Throughput under a {kind} limit that is never reached, relative to no limit"
+        yield Figure("Measure", row, column, str(ratio), details={"rounds": ratio.rounds})
 
 
-def measure_use(cluster: Cluster, plan: Plan) -> Iterator[tuple[str, str]]:
+def measure_use(cluster: Cluster, plan: Plan, column: str) -> Iterator[Figure]:
     for use in measures.use_under_backlog(cluster, plan):
-        yield use.name.capitalize(), f"{use.value:.0%}"
+        yield Figure("Measure", use.name.capitalize(), column, f"{use.value:.0%}", details={"rounds": 1})
 
 
 def measure_broker(servers: Servers, broker: str, plan: Plan, recording: Recording) -> None:
@@ -48,7 +49,7 @@ def measure_broker(servers: Servers, broker: str, plan: Plan, recording: Recordi
             )
             with closing(cluster):
                 cluster.start()
-                recording.add(Figure("Measure", row, COLUMNS[broker], value) for row, value in measure(cluster, plan))
+                recording.add(measure(cluster, plan, COLUMNS[broker]))
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]}, help=__doc__)

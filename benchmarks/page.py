@@ -14,7 +14,7 @@ class Figure:
     Attributes:
         table: The heading of the table's first column.
         published: Whether the page shows it. Every figure is printed and recorded.
-        details: What only the record keeps, such as the date and arguments of the run.
+        details: What only the record keeps, such as the number of rounds and the date and arguments of the run.
     """
 
     table: str
@@ -44,7 +44,7 @@ def render_page(record: Record) -> str:
         f"Measured with {', '.join(f'{name} {value}' for name, value in record.conditions.items())}.",
         "`make bench NAME=all` writes this page. A ratio is the median of paired rounds, and a dash was not measured.\n"
         "Brackets hold the range of the rounds, or with nine rounds or more a 95% confidence interval.\n"
-        "[results.json](results.json) has the date and arguments of each run. See also [the methods](README.md) and\n"
+        "[results.json](results.json) has each figure's rounds and arguments. See also [the methods](README.md) and\n"
         "[the known costs](../docs/explanation/performance.md#known-costs).",
     ]
     for name, section in SECTIONS.items():

@@ -33,9 +33,10 @@ class Recording:
     Args:
         name: The benchmark's key in `SECTIONS`.
         page: The page to update, or None to only print the figures.
+        rounds: The number of rounds behind each figure that does not give its own in `Figure.details`.
     """
 
-    def __init__(self, name: str, page: Path | None) -> None:
+    def __init__(self, name: str, page: Path | None, rounds: int | None = None) -> None:
         self.name = name
         self.page = page
         self.conditions = read_conditions()
@@ -45,6 +46,8 @@ class Recording:
             "load": round(os.getloadavg()[0], 1),
             "arguments": _describe_arguments(sys.argv[1:]),
         }
+        if rounds is not None:
+            self._details["rounds"] = rounds
 
     def note_server(self, sql: Sql) -> None:
         """Add PostgreSQL's version to the conditions."""

@@ -16,6 +16,7 @@ class Median:
     low: float
     high: float
     coverage: float
+    rounds: int
 
     def __str__(self) -> str:
         return f"{self.value:.2f} [{self.low:.2f}, {self.high:.2f}]"
@@ -26,7 +27,7 @@ def median(values: Sequence[float]) -> Median:
     ordered = sorted(values)
     n = len(ordered)
     rank = max((k for k in range(1, n // 2 + 1) if _coverage(n, k) >= WANTED), default=1)
-    return Median(statistics.median(ordered), ordered[rank - 1], ordered[n - rank], _coverage(n, rank))
+    return Median(statistics.median(ordered), ordered[rank - 1], ordered[n - rank], _coverage(n, rank), n)
 
 
 def _coverage(n: int, rank: int) -> float:

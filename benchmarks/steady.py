@@ -20,6 +20,7 @@ from benchmarks.page import Figure
 from benchmarks.peers.workers import Peer
 from benchmarks.processes import PEERS, ROOT, Spec, Worker, family, resolve_revision, used
 from benchmarks.recording import Recording, results_option
+from benchmarks.rounds import QUOTED_ROUNDS
 from benchmarks.servers import Stage, prepared
 from benchmarks.stats import median
 from benchmarks.traffic import log_statements
@@ -166,8 +167,8 @@ def _compare(rounds: Sequence[Mapping[Way, Cost]], way: Way, base: Way, part: st
 @click.command(context_settings={"help_option_names": ["-h", "--help"]}, help=__doc__)
 @click.option("--only", multiple=True, type=click.Choice([*WAYS]), help="Repeatable. Plain Celery always runs.")
 @click.option("--rate", type=click.IntRange(1, 100), default=10, show_default=True, help="Jobs per second.")
-@click.option("--jobs", type=click.IntRange(5, 10_000), default=70, show_default=True, help="Jobs per round.")
-@click.option("--rounds", type=click.IntRange(1, 100), default=5, show_default=True)
+@click.option("--jobs", type=click.IntRange(5, 10_000), default=60, show_default=True, help="Jobs per round.")
+@click.option("--rounds", type=click.IntRange(1, 100), default=QUOTED_ROUNDS, show_default=True)
 @click.option("--revision", default="", callback=resolve_revision, help="Add this git revision to each round.")
 @results_option
 def main(only: tuple[str, ...], rate: int, jobs: int, rounds: int, revision: str, results: Path | None) -> None:
@@ -179,7 +180,7 @@ def main(only: tuple[str, ...], rate: int, jobs: int, rounds: int, revision: str
         for way in chosen
         if revision and way.spec
     }
-    recording = Recording("steady", results)
+    recording = Recording("steady", results, rounds)
     with ExitStack() as stack:
         deployments = [stack.enter_context(deploy(way)) for way in (PLAIN, *chosen, *earlier.values())]
         recording.note_server(deployments[0].stage.sql)
@@ -192,9 +193,9 @@ def main(only: tuple[str, ...], rate: int, jobs: int, rounds: int, revision: str
             measured.append({each.way: each.measure(draw_arrivals(jobs, rate, seed=number)) for each in deployments})
             deployments.append(deployments.pop(0))
     for way, counts in traffic.items():
-        cells = describe_cost(way, measured) | counts
-        table = f"Per job, at {rate} a second"
-        recording.add(Figure(table, way.title, *cell, published=way not in earlier.values()) for cell in cells.items())
+        table, published = f"Per job, at {rate} a second", way not in earlier.values()
+        recording.add(Figure(table, way.title, *cell, published) for cell in describe_cost(way, measured).items())
+        recording.add(Figure(table, way.title, *cell, published, {"rounds": COUNTED_ROUNDS}) for cell in counts.items())
     for way, base in earlier.items():
         for part in ("Total", "Worker", "PostgreSQL"):
             ratio = _compare(measured, way, base, part)

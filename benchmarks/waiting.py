@@ -151,7 +151,7 @@ def main(
     if far and results:
         raise click.UsageError("The figures of --far are not published. Omit --results.")
     end_on_sigterm()
-    recording = Recording("waiting", results)
+    recording = Recording("waiting", results, rounds)
     wanted = {name for name in chosen or ROWS if not (far and name == PEER)}
     wanted |= {ROWS[name].baseline for name in wanted}
     rows = [name for name in ROWS if name in wanted]

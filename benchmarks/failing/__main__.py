@@ -12,6 +12,7 @@ from benchmarks.failing.outcomes import Measurement, Outcomes
 from benchmarks.page import Figure
 from benchmarks.processes import Spec, resolve_revision
 from benchmarks.recording import Recording, results_option
+from benchmarks.rounds import ROUNDS
 from benchmarks.servers import prepared
 from benchmarks.stats import median
 from benchmarks.variants import Variant, waiting
@@ -72,21 +73,24 @@ def list_figures(table: str, row: str, paired: Paired) -> Iterator[Figure]:
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 @click.option("--jobs", type=click.IntRange(20, 100_000), default=400, help="Jobs per outcome and round.")
-@click.option("--rounds", type=click.IntRange(1, 100), help="Paired rounds [default: 5, or 1 with --one-cause].")
+@click.option(
+    "--rounds", type=click.IntRange(1, 100), help=f"Paired rounds [default: {ROUNDS}, or 1 with --one-cause]."
+)
 @click.option("--one-cause", is_flag=True, help="Follow dead letters of one cause through their replay and pruning.")
 @click.option("--revision", default="", callback=resolve_revision, help="Also compare with this git revision.")
 @results_option
 def main(jobs: int, rounds: int | None, one_cause: bool, revision: str, results: Path | None) -> None:
     """Measure jobs that fail and their replay, on Redis and a worker with two processes."""
     end_on_sigterm()
-    recording = Recording("failing", results)
+    rounds = rounds or (1 if one_cause else ROUNDS)
+    recording = Recording("failing", results, rounds)
     specs = dict.fromkeys([Spec("failing_task"), Spec("failing_jobs"), Spec("failing_jobs", revision=revision)])
     steps = ONE_CAUSE if one_cause else EVERY_OUTCOME
     with prepared("redis") as stage:
         os.environ["BENCH_FOLDER"] = str(stage.folder)
         recording.note_server(stage.sql)
         with waiting(specs, stage, concurrency=2) as (plain, *workers):
-            measured = measure(steps, plain, workers, jobs, rounds or (1 if one_cause else 5))
+            measured = measure(steps, plain, workers, jobs, rounds)
     table = f"{jobs:,} dead letters of one cause" if one_cause else f"Outcome of {jobs:,} jobs"
     for step, paired in measured.items():
         recording.add(list_figures(table, ROWS[step], paired))
