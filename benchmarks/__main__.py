@@ -3,6 +3,7 @@
 import signal
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import click
@@ -11,6 +12,7 @@ from benchmarks import report
 from benchmarks.processes import resolve_revision
 from benchmarks.profiles import HEADLINE, PROFILES
 from benchmarks.recording import Recording, results_option
+from benchmarks.rounds import ROUNDS_HELP
 from benchmarks.run import Plan, run
 from harness.dev.process import ServiceError
 
@@ -21,7 +23,7 @@ QUICK = Plan(rounds=1, jobs=60, singles=10, prefetches=(4,))
 @click.option("--broker", type=click.Choice([*report.BROKERS]), help="Use only this broker.")
 @click.option("--profile", multiple=True, type=click.Choice([*PROFILES]), help="Run only this profile. Repeatable.")
 @click.option("--headline", is_flag=True, help="Run only the headline profiles; about five minutes.")
-@click.option("--rounds", type=click.IntRange(1, 100), help=f"Paired rounds per profile [default: {Plan.rounds}].")
+@click.option("--rounds", type=click.IntRange(1, 100), help=ROUNDS_HELP)
 @click.option("--jobs", type=click.IntRange(40, 100_000), help=f"Jobs per round [default: {Plan.jobs}].")
 @click.option("--concurrency", type=click.IntRange(1, 64), default=2, show_default=True, help="Processes per worker.")
 @click.option("--revision", default="", callback=resolve_revision, help="Also compare with this git revision.")
@@ -51,18 +53,21 @@ def main(
     # Exit normally on SIGTERM, so that servers and workers are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     recording = Recording("throughput", results)
+    in_peers = tuple(name for name in names if PROFILES[name].in_peers)
+    runs = []
     try:
-        runs = [
-            run(replace(plan, broker=name, revision=revision), lambda line: click.echo(line, err=True))
-            for name in ([broker] if broker else report.BROKERS)
-        ]
+        for name in [broker] if broker else report.BROKERS:
+            linked = in_peers if results and name == "redis" else ()
+            one = run(replace(plan, broker=name, linked=linked, revision=revision), partial(click.echo, err=True))
+            recording.conditions["PostgreSQL"] = one.server
+            recording.add(report.list_figures(one))
+            runs.append(one)
     except (ServiceError, RuntimeError) as error:
         click.echo(f"bench: {error}", err=True)
         sys.exit(3)
-    for one in runs:
-        recording.conditions["PostgreSQL"] = one.server
-        recording.add(report.list_figures(one))
-    recording.finish()
+    finally:
+        if runs:  # a broker that fails does not discard the other's figures
+            recording.finish()
     for one in runs if revision else ():
         click.echo(f"{report.compare_revision(one)}\n")
     missed = [line for one in runs for line in report.missed(one)]

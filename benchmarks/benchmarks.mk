@@ -13,10 +13,10 @@ bench.headline = $(RUN) benchmarks --headline $(PUBLISH) ## Measure only the hea
 bench.history = $(RUN) benchmarks.history $(PUBLISH) ## Measure the run history's disk, WAL, searches and effect on throughput (3 min)
 bench.kills = $(RUN) benchmarks.kills $(PUBLISH) ## Count the tasks that run twice when a worker is killed, on every pool (4 min) [ARGS="--pool gevent"]
 bench.limits = $(RUN) benchmarks.limits $(PUBLISH) ## Measure what limits cost, and how fully a backlog uses them
-bench.no-broker = $(RUN) benchmarks.no_broker $(PUBLISH) ## Measure harness:// beside Redis and other queues in PostgreSQL (5 min)
+bench.no-broker = $(RUN) benchmarks.no_broker $(PUBLISH) ## Measure harness:// beside Redis and other queues in PostgreSQL (4 min)
 bench.observation = $(RUN) benchmarks.observation $(PUBLISH) ## Measure the CPU time that observation adds to a tracked task
 bench.transport-counts = $(RUN) benchmarks.transport_counts $(ARGS) ## Count the statements, plans and buffers of each step on harness://
-bench.peers = $(RUN) benchmarks.peers $(PUBLISH) ## Compare with other job queues and a hand-written fence (6 min per broker)
+bench.peers = $(RUN) benchmarks.peers $(PUBLISH) ## Compare with other job queues and a hand-written fence (9 min per broker)
 bench.rehearsal = $(RUN) benchmarks.rehearsal $(PUBLISH) ## Measure how long the rehearsal of a job with ten faults takes (3 min)
 bench.relay = $(RUN) benchmarks.relay $(PUBLISH) ## Measure the relay's latency and throughput (5 min per broker)
 bench.scale = $(RUN) benchmarks.scale $(call option,--rows,ROWS) $(PUBLISH) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]

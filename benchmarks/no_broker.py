@@ -23,11 +23,11 @@ from benchmarks.recording import Recording, results_option
 from benchmarks.rounds import Turn, fastest, in_turn, ratio
 from benchmarks.servers import Stage, prepared
 from benchmarks.stats import Median, median
-from benchmarks.variants import candidates, latencies, waiting
+from benchmarks.variants import Contender, candidates, latencies, waiting
 from harness.dev.process import ProcessTree
 
 PROCESSES = 2
-PEERS = ("procrastinate", "pgqueuer", "dbos")
+PEERS = ("procrastinate", "pgqueuer")
 #: The mean number of jobs per second that a fleet is sent, one at a time.
 STREAM = 50
 _FILL = """
@@ -36,7 +36,6 @@ _FILL = """
     FROM generate_series(1, %s)
 """
 RATE = "rate relative to plain Celery on Redis"
-TRACKED = "tracked `acks_late` tasks"
 DELAY = "Sending with `.delay()`"
 PARTS = ("default", "late", "throughput", "sending", "latency", "fleet")
 
@@ -47,6 +46,10 @@ class Row(NamedTuple):
     name: str
     result: Median | str
     published: bool = False
+
+    def build_figure(self) -> Figure:
+        rounds = self.result.rounds if isinstance(self.result, Median) else 1
+        return Figure("Measure", self.name, "Result", str(self.result), self.published, {"rounds": rounds})
 
 
 def compare_default_acknowledgement(stage: Stage, jobs: int, rounds: int, revision: str) -> Iterator[Row]:
@@ -63,7 +66,10 @@ def compare_default_acknowledgement(stage: Stage, jobs: int, rounds: int, revisi
 
 
 def compare_late_acknowledgement(stage: Stage, jobs: int, rounds: int, revision: str) -> Iterator[Row]:
-    """Drain backlogs of `acks_late` tasks and of jobs with this code and with another revision's."""
+    """Drain backlogs of `acks_late` tasks beside plain Celery. Pair those and jobs with another revision, if any."""
+    with waiting([Spec("tracked", NO_BROKER), *candidates("unfenced")], stage, PROCESSES) as (ours, *on_redis):
+        measured = in_turn([Turn("base", fastest(on_redis, jobs), jobs), Turn("ours", ours, jobs)], rounds)
+    yield Row(f"A backlog of tracked `acks_late` tasks: {RATE}", ratio(measured, "ours", "base"))
     for kind, name in (("tracked", "tracked `acks_late` tasks"), ("harness", "jobs")) if revision else ():
         specs = [Spec(kind, NO_BROKER), Spec(kind, NO_BROKER, revision=revision)]
         with waiting(specs, stage, PROCESSES) as (ours, earlier):
@@ -72,26 +78,18 @@ def compare_late_acknowledgement(stage: Stage, jobs: int, rounds: int, revision:
 
 
 def compare_throughput(stage: Stage, jobs: int, rounds: int, peers: tuple[str, ...]) -> Iterator[Row]:
-    """Drain backlogs of one-INSERT jobs in paired rounds, then send them to running workers."""
-    specs = [Spec("recommended", f"{NO_BROKER}_{README}_{EARLY}"), Spec("tracked", NO_BROKER)]
-    specs += candidates("unfenced", README)
-    with waiting(specs, stage, PROCESSES) as (ours, plain, *on_redis), ExitStack() as stack:
-        turns = [Turn("base", fastest(on_redis, jobs), jobs), Turn(TRACKED, plain, jobs)]
-        turns.append(Turn("jobs with the README's setup", ours, jobs))
+    """Send one-INSERT jobs one at a time to running workers, in paired rounds. `benchmarks.peers` drains backlogs."""
+    specs = [Spec("recommended", f"{NO_BROKER}_{README}_{EARLY}"), *candidates("unfenced", README)]
+    with waiting(specs, stage, PROCESSES) as (ours, *on_redis), ExitStack() as stack:
+        contenders: dict[str, Contender] = {"base": fastest(on_redis, 2 * jobs), "jobs with the README's setup": ours}
         for name in peers:
             stack.callback((peer := Peer(name, stage, PROCESSES)).stop)
-            peer.tune(jobs // 2)
-            turns.append(Turn(f"{NAMES[name]} jobs", peer, jobs // 2 if name == "dbos" else jobs))
-        measured = in_turn(turns, rounds)
-        for turn in turns[1:]:
-            yield Row(
-                f"A backlog of {turn.name}: {RATE}", ratio(measured, turn.name, "base"), published=turn.name != TRACKED
-            )
-        turns = [turn for turn in turns if turn.name not in (TRACKED, "DBOS jobs")]
-        rates = [{turn.name: turn.contender.send_and_work_off(jobs // 2) for turn in turns} for _ in range(rounds)]
-    for turn in turns[1:]:
-        found = median([each[turn.name] / each["base"] for each in rates])
-        yield Row(f"Sending {turn.name} one at a time and running them: {RATE}", found, published=True)
+            peer.tune(jobs)
+            contenders[f"{NAMES[name]} jobs"] = peer
+        rates = [{name: one.send_and_work_off(jobs) for name, one in contenders.items()} for _ in range(rounds + 1)]
+    for name in [*contenders][1:]:
+        found = median([each[name] / each["base"] for each in rates[1:]])  # the first round warms up
+        yield Row(f"Sending {name} one at a time and running them: {RATE}", found, published=True)
 
 
 def compare_sending(stage: Stage, jobs: int, rounds: int) -> Iterator[Row]:
@@ -197,9 +195,7 @@ def compare_fleets(stage: Stage, size: int, jobs: int) -> Iterator[Row]:
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]}, help=__doc__)
 @click.option("--only", multiple=True, type=click.Choice(PARTS), help="Repeatable.")
-@click.option(
-    "--peer", "peers", multiple=True, type=click.Choice([*PEERS, "none"]), default=PEERS[:2], help="Repeatable."
-)
+@click.option("--peer", "peers", multiple=True, type=click.Choice([*PEERS, "none"]), default=PEERS, help="Repeatable.")
 @click.option("--jobs", type=click.IntRange(100, 100_000), default=800, show_default=True, help="Jobs per round.")
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True)
 @click.option("--rows", type=click.IntRange(1, 10**7), default=10**5, show_default=True, help="Rows that wait.")
@@ -222,13 +218,13 @@ def main(
         parts = {
             "default": compare_default_acknowledgement(stage, jobs, rounds, revision),
             "late": compare_late_acknowledgement(stage, jobs, rounds, revision),
-            "throughput": compare_throughput(stage, jobs, rounds, tuple(name for name in peers if name != "none")),
+            "throughput": compare_throughput(stage, jobs // 2, rounds, tuple(name for name in peers if name != "none")),
             "sending": compare_sending(stage, jobs // 3, rounds),
             "latency": compare_latency(stage, rows, min(jobs // 10, 60)),
             "fleet": compare_fleets(stage, workers, jobs // 3),
         }
         for part in only or parts:
-            recording.add(Figure("Measure", row.name, "Result", str(row.result), row.published) for row in parts[part])
+            recording.add(row.build_figure() for row in parts[part])
     recording.finish()
 
 

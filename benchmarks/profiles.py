@@ -17,6 +17,8 @@ class Profile:
         size: The backlog's length as a multiple of `--jobs`.
         concurrency: The number of pool processes, in place of `--concurrency`.
         published: Whether RESULTS.md shows it. It does not if another row answers the same question.
+        is_quoted: Whether the project's README quotes its figure on Redis, which then gets more rounds.
+        in_peers: Whether the comparison with other queues measures it on Redis. The page then links to that figure.
     """
 
     title: str
@@ -30,6 +32,12 @@ class Profile:
     against_best: bool = True
     concurrency: int | None = None
     published: bool = True
+    is_quoted: bool = False
+    in_peers: bool = False
+
+    @property
+    def baseline_workload(self) -> str:
+        return "delay" if self.workload == "enqueue" else self.workload
 
     def target_on(self, broker: str) -> float:
         return self.redis_target if broker == "redis" and self.redis_target else self.target
@@ -67,12 +75,17 @@ PROFILES = {
     "remote": Profile("Production, `sessions=`, 1 ms to PostgreSQL", 0.0, "remote", kind="sessions", size=0.4),
     "sentry": Profile("Sentry only", 1.8, "sentry"),
     "bare": Profile("Bare", 2.0, redis_target=2.5, published=False),  # the manual recommends `sessions=`
-    "bare_sessions": Profile("Bare, `sessions=`", 2.0, kind="sessions"),
-    "once": Profile("Bare, `atomic=False` with `once()`", 0.0, kind="once"),
+    "bare_sessions": Profile("Bare, `sessions=`", 2.0, kind="recommended", is_quoted=True, in_peers=True),
+    "once": Profile("Bare, `atomic=False` with `once()`", 0.0, kind="once", is_quoted=True),
     "async": Profile("Bare, `async def` on asyncpg", 1.0, kind="async_job", against_best=False),
     "types": Profile("Bare, 30 task types interleaved", 2.0, workload="types"),
     "enqueue": Profile(
-        "Bare, `enqueue` against `.delay()`", 1.1, workload="enqueue", redis_target=1.8, against_best=False
+        "Bare, `enqueue` against `.delay()`",
+        1.1,
+        workload="enqueue",
+        redis_target=1.8,
+        against_best=False,
+        is_quoted=True,
     ),
     "chains": Profile("Bare, chains of five", 1.0, workload="chains", size=0.5),
     "ceiling": Profile("Bare, [upper bound](README.md#what-limits-throughput)", 0.0, kind="ceiling"),

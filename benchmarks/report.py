@@ -12,6 +12,7 @@ BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ"}
 _COSTS = ("jobs/s", "parent µs", "children µs", "PostgreSQL µs", "WAL bytes")
 THROUGHPUT = "Rate relative to plain Celery"
 SENDING = "Time to send, as a ratio"
+PEERS_LINK = "[with the other queues](#other-job-queues)"
 
 
 def last_line(runs: Sequence[Results]) -> str:
@@ -54,9 +55,12 @@ def missed(run: Results) -> list[str]:
 def list_figures(run: Results) -> Iterator[Figure]:
     """Yield one broker's ratios, and the costs behind them, which the page leaves out."""
     broker = BROKERS[run.plan.broker]
-    for name, comparison in run.comparisons.items():
-        profile = PROFILES[name]
-        details = {"profile": name, "ratio": round(comparison.best_ratio.value, 2)}
+    for name, profile in PROFILES.items():
+        if name in run.plan.linked:
+            yield Figure(THROUGHPUT, profile.title, broker, PEERS_LINK)
+        if (comparison := run.comparisons.get(name)) is None:
+            continue
+        details = {"profile": name, "ratio": round(comparison.best_ratio.value, 2), "rounds": len(comparison.rounds)}
         yield Figure(THROUGHPUT, profile.title, broker, str(comparison.best_ratio), profile.published, details)
         costs = {"at the default prefetch": str(comparison.ratio), "best prefetch": str(comparison.prefetch)}
         costs.update(zip(_COSTS, _costs(comparison, comparison.best), strict=True))
@@ -72,7 +76,7 @@ def list_figures(run: Results) -> Iterator[Figure]:
         for column, value in cells.items():
             yield Figure(f"An idle, bare worker on {broker}", role, column, value, published=False)
     for row, ratio in run.sending.items():
-        yield Figure(SENDING, row, broker, str(ratio))
+        yield Figure(SENDING, row, broker, str(ratio), details={"rounds": ratio.rounds})
 
 
 def _costs(comparison: Comparison, other: str) -> Iterable[str]:

@@ -36,7 +36,8 @@ SECTIONS = {
     "no-broker": Section(
         "benchmarks.no_broker",
         "Without a broker",
-        "The harness runs on `harness://`, in a bare app. Procrastinate and PgQueuer use only PostgreSQL too.",
+        "The harness runs on `harness://`, in a bare app. Procrastinate and PgQueuer use only PostgreSQL too.\n"
+        "[Other job queues](#other-job-queues) has the rate at which each of the three drains a backlog of jobs.",
     ),
     "footprint": Section(
         "benchmarks.footprint",

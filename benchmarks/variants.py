@@ -1,15 +1,16 @@
 """The contenders: each has a producer and a worker, and is timed by PostgreSQL's commit timestamps."""
 
+import copy
 import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 from celery import chain
 from sqlalchemy.orm import Session
@@ -75,6 +76,10 @@ class Contender(ABC):
     @abstractmethod
     def pids(self) -> list[int]:
         """Return the IDs of its top-level processes."""
+
+    @abstractmethod
+    def stop(self) -> None:
+        """End its processes."""
 
     def usage(self) -> tuple[float, float, float]:
         """Return the CPU seconds used so far by the worker's parent, its children and their PostgreSQL backends."""
@@ -149,6 +154,12 @@ class Variant(Contender):
         self._outbox = Session(self._engine)
         self._start = partial(Worker, spec, stage.folder, concurrency)
         self.worker = self._start()
+
+    def with_workload(self, workload: str) -> Self:
+        """Return a contender that sends another workload to the same worker."""
+        variant = copy.copy(self)
+        variant.workload = workload
+        return variant
 
     def restart(self) -> None:
         """Replace the worker after a warm shutdown, as a deploy does."""
@@ -261,8 +272,13 @@ def waiting(
             each.worker.await_ready()
             each.consume(False)
         yield made
-        with ThreadPoolExecutor(len(made)) as threads:
-            list(threads.map(Variant.stop, made))
+        stop_all(made)
+
+
+def stop_all(contenders: Sequence[Contender]) -> None:
+    """Stop contenders at the same time, because a warm shutdown mostly waits."""
+    with ThreadPoolExecutor(max(len(contenders), 1)) as threads:
+        list(threads.map(lambda contender: contender.stop(), contenders))
 
 
 @dataclass(frozen=True)

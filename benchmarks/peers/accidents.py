@@ -9,7 +9,7 @@ from kombu import Connection
 from benchmarks.apps.accidents import KINDS
 from benchmarks.peers.workers import Peer
 from benchmarks.servers import Sql
-from benchmarks.variants import Variant
+from benchmarks.variants import Variant, stop_all
 from harness.brokers.connection import get_queue_length
 
 #: Seconds to wait for recovery. Exceeds every queue's first retry delay and heartbeat timeout.
@@ -53,8 +53,7 @@ def effects(contenders: Sequence[Variant | Peer], sql: Sql) -> dict[str, dict[st
     for one in contenders:
         one.restart()
     _supervise(contenders, AFTER_RESTART)
-    for one in contenders:
-        one.stop()
+    stop_all(contenders)
     done = dict(sql.rows("SELECT account_id, count(*) FROM bench.ledger GROUP BY account_id"))
     return {
         one.name: score({kind: done.get(numbers[one.name, kind], 0) for kind in KINDS}, count_retained(one))

@@ -10,6 +10,7 @@ NAMES = {
     "unfenced": "Plain Celery",
     "handwritten": "Hand-written fence",
     "harness": "The harness",
+    "no-broker": "The harness on `harness://`",
     "together": "The harness, `together=100`",
     "lists": "The harness, `Batch`",
     "batches": "celery-batches",
@@ -39,7 +40,7 @@ def list_figures(brokers: dict[str, dict[str, Any]]) -> Iterator[Figure]:
             )
         for kind in first["effects"]:
             outcomes = {broker: result["effects"][kind] for broker, result in results.items()}
-            yield Figure(TABLE, row, FAILURES[kind], _describe_outcomes(outcomes))
+            yield Figure(TABLE, row, FAILURES[kind], _describe_outcomes(outcomes), details={"rounds": 1})
 
 
 def _describe_outcomes(outcomes: dict[str, str]) -> str:

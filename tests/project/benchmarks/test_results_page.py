@@ -11,6 +11,7 @@ import pytest
 
 from benchmarks.footprint import Footprint
 from benchmarks.page import Figure, render_page
+from benchmarks.profiles import PROFILES
 from benchmarks.recording import RESULTS, Recording, read_record
 from benchmarks.run import BASELINE, SUBJECT, TUNED, Comparison, Plan, Results
 from benchmarks.scale.__main__ import SizeResults
@@ -115,6 +116,40 @@ def test_throughput_publishes_only_the_ratio_to_the_best_baseline(bench, page, c
     assert '`sessions=`, `track=["*"]` | 3.00 [3.00, 3.00] |' in page.read_text()
     assert "9.00" not in page.read_text()
     assert "at the default prefetch: 9.00" in capsys.readouterr().out
+
+
+def test_throughput_links_to_the_figure_that_the_other_queues_share(bench, page):
+    plans = []
+
+    def run(plan, _):
+        plans.append(plan)
+        return Results(plan, "18")
+
+    with pytest.raises(SystemExit, match="0"):
+        bench("__main__ --profile bare_sessions", run=run)
+    assert {plan.broker: plan.linked for plan in plans} == {"redis": ("bare_sessions",), "rabbitmq": ()}
+    assert "| Bare, `sessions=` | [with the other queues](#other-job-queues) |" in page.read_text()
+
+
+def test_throughput_keeps_one_brokers_figures_when_the_next_fails(bench, page):
+    run = Mock(side_effect=[run_of(**{SUBJECT: 200, BASELINE: 100}), RuntimeError("no RabbitMQ")])
+    with pytest.raises(SystemExit, match="3"):
+        bench("__main__", run=run)
+    assert read_record(page).figures["throughput"][0].details["rounds"] == 1
+
+
+@pytest.mark.parametrize(
+    ("plan", "profile", "rounds"),
+    [
+        (Plan("redis"), "once", 9),
+        (Plan("redis"), "enqueue", 9),
+        (Plan("redis"), "async", 3),
+        (Plan("rabbitmq"), "once", 3),
+        (Plan("redis", rounds=2), "once", 2),
+    ],
+)
+def test_only_quoted_profiles_default_to_nine_rounds(plan, profile, rounds):
+    assert plan.count_rounds(PROFILES[profile]) == rounds
 
 
 def test_kills_are_recorded_with_their_arguments(bench, page):
