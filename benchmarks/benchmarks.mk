@@ -6,7 +6,7 @@ PUBLISH = $(or $(ARGS),--results benchmarks/RESULTS.md) && $(BIN)/python docs/ma
 bench.all = $(RUN) benchmarks.all $(PUBLISH) ## Measure every published figure, and rewrite benchmarks/RESULTS.md (65 min) [ARGS="--skip peers"]
 bench.console = $(RUN) benchmarks.console $(PUBLISH) ## Measure the console's pages with 20 users and large tables (4 min) [ARGS="--rows 1000000"]
 bench.counts = $(RUN) benchmarks.counts $(ARGS) ## Count the Python calls, statements and PostgreSQL instructions of a job (2 min)
-bench.distance = $(RUN) benchmarks.distance $(PUBLISH) ## Measure round trips and rates with PostgreSQL a millisecond away (5 min) [ARGS="--only async"]
+bench.distance = $(RUN) benchmarks.distance $(PUBLISH) ## Measure round trips and rates with PostgreSQL a millisecond away (6 min) [ARGS="--only async"]
 bench.failing = $(RUN) benchmarks.failing $(PUBLISH) ## Measure dead letters, retries and replays (2 min) [ARGS="--one-cause --jobs 50000"]
 bench.footprint = $(RUN) benchmarks.footprint $(PUBLISH) ## Count the connections, processes and idle queries of one and of six workers (5 min)
 bench.headline = $(RUN) benchmarks --headline $(PUBLISH) ## Measure only the headline profiles (5 min)

@@ -18,7 +18,7 @@ from benchmarks.apps import coroutines, install
 from benchmarks.apps.common import CREDITS, create_app
 from benchmarks.apps.ledger import write
 from benchmarks.processes import Spec
-from benchmarks.rounds import Turn, in_turn, ratio
+from benchmarks.rounds import ROUNDS, Turn, choose_rounds, in_turn, ratio
 from benchmarks.servers import Stage, prepared
 from benchmarks.stats import Median, median
 from benchmarks.variants import Variant, candidates, waiting
@@ -36,12 +36,24 @@ _CREDIT = (7, 50, 0.0)
 
 
 class Size(NamedTuple):
-    """The rounds, the jobs and requests of each, and the prefetch multipliers that plain Celery runs with."""
+    """The rounds, the jobs and requests of each, and the prefetch multipliers that plain Celery runs with.
 
-    rounds: int
+    Without `rounds`, each row has its default.
+    """
+
+    rounds: int | None
     jobs: int
     requests: int
     prefetches: tuple[int, ...]
+
+
+class Row(NamedTuple):
+    """A kind of job beside a kind of plain task. `is_quoted` says whether the project's README quotes the ratio."""
+
+    title: str
+    job: str
+    task: str
+    is_quoted: bool = False
 
 
 class Comparison(NamedTuple):
@@ -76,16 +88,30 @@ def distant() -> Iterator[tuple[Stage, Link]]:
         yield stage, link
 
 
-def compare_job(stage: Stage, link: Link, size: Size, job: str, tasks: Sequence[str]) -> Iterator[Comparison]:
-    """Compare the kind of worker `job` with each kind in `tasks`, at that one's best prefetch multiplier."""
-    specs = [Spec(job, SETUP), *(spec for kind in tasks for spec in candidates(kind, SETUP, size.prefetches))]
+def compare_jobs(stage: Stage, link: Link, size: Size, rows: Sequence[Row]) -> list[Comparison]:
+    """Measure these rows in the same rounds, each against its task's best prefetch multiplier.
+
+    Every multiplier runs in the first rounds, and only the best one in any further rounds.
+    """
+    total = choose_rounds(size.rounds, is_quoted=any(row.is_quoted for row in rows))
+    jobs = {row.job: Spec(row.job, SETUP) for row in rows}
+    tasks = {row.task: candidates(row.task, SETUP, size.prefetches) for row in rows}
+    specs = [*jobs.values(), *(spec for each in tasks.values() for spec in each)]
     with waiting(specs, stage, concurrency=2, variant=Updating) as variants:
-        rounds = in_turn([Turn(variant.name, variant, size.jobs) for variant in variants], size.rounds)
-        ours = _count(link, variants[0].work_off)
-        for kind in tasks:
-            plain = (variant for variant in variants if variant.spec.kind == kind)
-            best = max(plain, key=lambda variant: statistics.median(each[variant.name].rate for each in rounds))
-            yield Comparison(ratio(rounds, variants[0].name, best.name), ours, _count(link, best.work_off))
+        turns = {variant.spec: Turn(variant.name, variant, size.jobs) for variant in variants}
+        rounds = in_turn([*turns.values()], min(total, ROUNDS))
+        best = {
+            task: max(each, key=lambda spec: statistics.median(samples[spec.name].rate for samples in rounds))
+            for task, each in tasks.items()
+        }
+        compared = [*jobs.values(), *best.values()]
+        if total > ROUNDS:
+            rounds += in_turn([turns[spec] for spec in compared], total - ROUNDS)
+        trips = {spec.kind: _count(link, turns[spec].contender.work_off) for spec in compared}
+    return [
+        Comparison(ratio(rounds, jobs[row.job].name, best[row.task].name), trips[row.job], trips[row.task])
+        for row in rows
+    ]
 
 
 def compare_request(link: Link, size: Size, *, is_async: bool) -> Comparison:
@@ -101,7 +127,7 @@ def compare_request(link: Link, size: Size, *, is_async: bool) -> Comparison:
         for request in (ours, plain):
             _time(request, COUNTED)  # connects, and prepares the statements
         ratios = []
-        for number in range(size.rounds):
+        for number in range(size.rounds or ROUNDS):
             order = (ours, plain) if number % 2 else (plain, ours)
             seconds = {request: _time(request, size.requests) for request in order}
             ratios.append(seconds[plain] / seconds[ours])
