@@ -2,11 +2,12 @@
 
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import click
 
-from benchmarks.page import Record
+from benchmarks.page import Record, render_table
 from benchmarks.processes import ROOT
 from benchmarks.recording import RESULTS, read_conditions, read_record, write_record
 from benchmarks.sections import PUBLISHED, SECTIONS
@@ -28,11 +29,17 @@ def main(skip: tuple[str, ...], results: Path) -> None:
     """
     write_record(Record(read_conditions()), results)
     names = [name for name in PUBLISHED if name not in skip]
+    minutes = {}
     for name in names:
         click.echo(f"Running the {name} benchmark.", err=True)
         # Each needs a process of its own, because the apps read their servers' URLs on import.
         command = [sys.executable, "-m", SECTIONS[name].module, *PUBLISHED[name], "--results", str(results)]
-        subprocess.run(command, cwd=ROOT, check=False)
+        began = time.monotonic()
+        status = subprocess.run(command, cwd=ROOT, check=False).returncode
+        minutes[name] = (time.monotonic() - began) / 60
+        click.echo(f"The {name} benchmark took {minutes[name]:.1f} min, and exited with status {status}.", err=True)
+    rows = ([name, f"{value:.1f}"] for name, value in {**minutes, "all": sum(minutes.values())}.items())
+    click.echo(render_table(["Benchmark", "Minutes"], rows))
     figures = read_record(results).figures
     if failed := " ".join(name for name in names if not figures.get(name)):
         raise click.ClickException(f'Some benchmarks wrote no figures. Repeat them with: make bench NAME="{failed}"')

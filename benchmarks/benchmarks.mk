@@ -3,7 +3,7 @@
 # Without ARGS, a benchmark updates its section of the results. The manual's chart is drawn from them.
 PUBLISH = $(or $(ARGS),--results benchmarks/RESULTS.md) && $(BIN)/python docs/make/pictures.py
 
-bench.all = $(RUN) benchmarks.all $(PUBLISH) ## Measure every published figure, and rewrite benchmarks/RESULTS.md (65 min) [ARGS="--skip peers"]
+bench.all = $(RUN) benchmarks.all $(PUBLISH) ## Measure every published figure, and rewrite benchmarks/RESULTS.md (60 min) [ARGS="--skip peers"]
 bench.console = $(RUN) benchmarks.console $(PUBLISH) ## Measure the console's pages with 20 users and large tables (4 min) [ARGS="--rows 1000000"]
 bench.counts = $(RUN) benchmarks.counts $(ARGS) ## Count the Python calls, statements and PostgreSQL instructions of a job (2 min)
 bench.distance = $(RUN) benchmarks.distance $(PUBLISH) ## Measure round trips and rates with PostgreSQL a millisecond away (6 min) [ARGS="--only async"]
@@ -17,7 +17,7 @@ bench.no-broker = $(RUN) benchmarks.no_broker $(PUBLISH) ## Measure harness:// b
 bench.observation = $(RUN) benchmarks.observation $(PUBLISH) ## Measure the CPU time that observation adds to a tracked task
 bench.transport-counts = $(RUN) benchmarks.transport_counts $(ARGS) ## Count the statements, plans and buffers of each step on harness://
 bench.peers = $(RUN) benchmarks.peers $(PUBLISH) ## Compare with other job queues and a hand-written fence (9 min per broker)
-bench.rehearsal = $(RUN) benchmarks.rehearsal $(PUBLISH) ## Measure how long the rehearsal of a job with ten faults takes (3 min)
+bench.rehearsal = $(RUN) benchmarks.rehearsal $(PUBLISH) ## Measure how long the rehearsal of a job with ten faults takes (1 min)
 bench.relay = $(RUN) benchmarks.relay $(PUBLISH) ## Measure the relay's latency and throughput (5 min per broker)
 bench.scale = $(RUN) benchmarks.scale $(call option,--rows,ROWS) $(PUBLISH) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
 bench.stalls = $(RUN) benchmarks.stalls $(PUBLISH) ## Measure jobs behind many tenants, a backlog, a fan-out, a lock and a long snapshot (5 min)

@@ -14,6 +14,7 @@ import click
 
 from benchmarks.page import Figure
 from benchmarks.recording import Recording, results_option
+from benchmarks.rounds import ROUNDS
 from benchmarks.servers import Stage, prepared
 from harness.testing import Worker
 
@@ -52,11 +53,12 @@ def _time(action: Callable[[], None]) -> float:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]}, help=__doc__)
-@click.option("--rounds", default=9, show_default=True, type=click.IntRange(1))
+@click.option("--rounds", default=ROUNDS, show_default=True, type=click.IntRange(1))
 @results_option
 def main(rounds: int, results: Path | None) -> None:
-    recording = Recording("rehearsal", results)
+    recording = Recording("rehearsal", results, rounds)
     with prepared("redis") as stage:
+        recording.note_server(stage.sql)
         measured = [measure(stage, stage.folder / f"worker-{number}") for number in range(rounds)]
     for index, row in enumerate(ROWS):
         seconds = [each[index] for each in measured]

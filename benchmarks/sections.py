@@ -95,16 +95,18 @@ _PROFILES = (
     *("bare_sessions", "once", "async", "enqueue", "chains"),
 )
 #: The sections that each release publishes, with their arguments. The others appear only once someone has run them.
+#: They run in this order, which starts with the four that the project's README quotes.
 PUBLISHED = {
+    "peers": ["--broker=redis"],
     "throughput": ["--jobs=1500", *(f"--profile={name}" for name in _PROFILES)],
     "distance": [],
     "steady": [],
     "no-broker": ["--only=default", "--only=throughput", "--only=latency"],
     "footprint": ["--elected", "--seconds=10"],
     "kills": [],
-    "peers": ["--broker=redis"],
     "failing": [],
     "waiting": [],
     "limits": ["--broker=redis"],
     "console": [],
+    "rehearsal": [],
 }

@@ -96,18 +96,20 @@ def test_run_under_other_conditions_discards_earlier_figures(page, condition, ca
     assert f"these differ: {condition}." in capsys.readouterr().err
 
 
-def test_full_run_continues_after_a_failure_and_keeps_no_earlier_figure(bench, page, monkeypatch):
+def test_full_run_continues_after_a_failure_and_keeps_no_earlier_figure(bench, page, monkeypatch, capsys):
     names = {section.module: name for name, section in SECTIONS.items()}
 
     def run_benchmark(command, **_):
         if (name := names[command[2]]) != "kills":
             publish(page, name, {"new": "2"})
+        return subprocess.CompletedProcess(command, int(name == "kills"))
 
     publish(page, "kills", {"old": "1"})
     monkeypatch.setattr(subprocess, "run", run_benchmark)
     with pytest.raises(click.ClickException, match='NAME="kills"'):
         bench("all --skip peers")
     assert set(read_record(page).figures) == set(PUBLISHED) - {"kills", "peers"}
+    assert "The kills benchmark took 0.0 min, and exited with status 1." in capsys.readouterr().err
 
 
 def test_throughput_publishes_only_the_ratio_to_the_best_baseline(bench, page, capsys):
