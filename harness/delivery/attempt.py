@@ -321,10 +321,10 @@ class FencedAttempt(Attempt):
         write = partial(self._write_done, b"" if self.context.delivery.has_callbacks else None)
         self._interrupt_on(self._commit("work", write, completes=True))
         self._done = True
-        if self.context.delivery.has_callbacks:
+        if self.context.delivery.has_callbacks and not self.call.eager:
             from harness.delivery.late_results import announce_result
 
-            announce_result(transaction.begin(), self.key)
+            announce_result(transaction, self.key)
         transaction.resume(read_only=True)
         self._configure()
         transaction.raise_pending_timeout()

@@ -51,11 +51,6 @@ def try_lock(sql: DirectSql, name: str, label: LockLabel | None = None) -> Tried
     return Tried(*sql.first_row(_TRY, {"key": get_lock_number(name)}))
 
 
-def is_locked(sql: DirectSql, name: str) -> bool:
-    """Return whether another transaction holds `name`. Those that only ask do not see each other."""
-    return not sql.first_row("SELECT pg_try_advisory_xact_lock_shared(%(key)s)", {"key": get_lock_number(name)})[0]
-
-
 def take_lock(sql: DirectSql, name: str, timeout: float) -> bool:
     """Lock `name` until the transaction ends, waiting at most `timeout` seconds (0: indefinitely).
 

@@ -6,13 +6,15 @@ from json import dumps, loads
 
 from kombu.serialization import register
 from kombu.utils.json import register_type
-from sqlalchemy import text
+from sqlalchemy import event, text
 from sqlalchemy.orm import Session
 
 from harness import Job
 from tests.rigs.apps.shop import load, note
 
 register("listing", lambda value: dumps(value, default=list), loads, "application/x-listing", "utf-8")
+
+CONNECTION_NAME = "shop's 100% :x \\"
 
 
 class Basket:
@@ -68,6 +70,10 @@ def define(shop):
             getattr(session, ending)()
         session.execute(text("SELECT pg_advisory_xact_lock(4711)"))
         return 7
+
+    @event.listens_for(shop.sessions.kw["bind"], "do_connect")
+    def name_connection(dialect, record, args, parameters):
+        parameters["application_name"] = CONNECTION_NAME
 
     @job(name="tally", shared=False)
     def tally():

@@ -8,7 +8,7 @@ import pytest
 import redis
 from sqlalchemy import text
 
-from tests.canvas.pickling_jobs import define
+from tests.canvas.pickling_jobs import CONNECTION_NAME, define
 from tests.rigs.apps.shop import run
 from tests.rigs.workers import until
 
@@ -48,7 +48,7 @@ def assert_callback_ran(shop, job_id):
     assert [letter for letter in shop.state.letters() if job_id in letter.error_message] == []
 
 
-@pytest.mark.parametrize("ending", [None, "commit", "rollback", "close"])
+@pytest.mark.parametrize("ending", [None, "commit", "rollback", "close", "isolation"])
 def test_enqueued_job_that_outlasts_its_lease_leaves_no_dead_letter(shop, ending):
     with keep_working(shop):
         with shop.sessions.begin() as session:
@@ -57,11 +57,23 @@ def test_enqueued_job_that_outlasts_its_lease_leaves_no_dead_letter(shop, ending
     assert_callback_ran(shop, job_id)
 
 
-@pytest.mark.xfail(strict=True, reason="The query that announces the result is the transaction's first.")
 def test_job_sets_its_isolation_level_after_its_commit(shop):
     build_job(shop, job_id := uuid4().hex, "isolation").apply_async()
     until(lambda: shop.notes(f"after-{job_id}") or any(job_id in each.error_message for each in shop.state.letters()))
     assert shop.notes(f"after-{job_id}") == ["7"]
+
+
+def test_connection_keeps_its_name_and_loses_the_suffix(shop):
+    def list_names(condition):
+        query = f"SELECT application_name FROM pg_stat_activity WHERE datname = current_database() AND {condition}"
+        return [name for (name,) in shop.state.sql(query)]
+
+    with keep_working(shop):
+        build_job(shop, job_id := uuid4().hex).apply_async()
+        [name] = until(lambda: list_names("wait_event = 'advisory'"), 60)
+        assert name.rpartition(" #")[0] == CONNECTION_NAME
+    assert_callback_ran(shop, job_id)
+    assert name not in list_names("true")
 
 
 def test_job_that_the_broker_redelivers_leaves_no_dead_letter(shop):
