@@ -195,7 +195,7 @@ class Invocation:
             if self.transaction is not None:
                 self.transaction.returned = result
             if flush:
-                self._flush()
+                self._flush(in_decorator=in_decorator)
         elif isinstance(result, CoroutineType):
             self._unfinished.append(result)
             result = self._finish_later(result, flush, in_decorator)
@@ -224,7 +224,7 @@ class Invocation:
                 result = await tasks.end_after(coroutine)
             if flush and self.transaction is not None and self.transaction.is_async:
                 self.transaction.returned = result
-                await self.transaction.invoke(self._flush)
+                await self.transaction.invoke(functools.partial(self._flush, in_decorator=in_decorator))
                 return result
             return self.finish(result, flush, in_decorator=in_decorator)
         except Exception:
@@ -243,12 +243,15 @@ class Invocation:
         if flush:
             self._flush_context = copy_context()
         if self.transaction is not None and isinstance(observer := self.transaction.observer, SessionsObserver):
-            PostponedFlush(tasks, observer, self._flush if flush else None).watch(tasks.cleanup)
+            send = functools.partial(self._flush, in_decorator=True) if flush else None
+            PostponedFlush(tasks, observer, send).watch(tasks.cleanup)
 
-    def _flush(self) -> None:
+    def _flush(self, *, in_decorator: bool) -> None:
         if self.pending_error is not None or not self.task.spec.atomic:
             return
-        flush = self.transaction.finish if self.transaction else self.session.flush
+        in_wrapper = in_decorator or hasattr(type(self.task).__call__, "begins_delivery")
+        transaction = self.transaction
+        flush = functools.partial(transaction.finish, in_wrapper=in_wrapper) if transaction else self.session.flush
         context, self._flush_context = self._flush_context, None
         try:
             if context is None:

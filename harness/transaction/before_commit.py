@@ -1,16 +1,17 @@
 """Call a session's `before_commit` listeners when the handler returns, where a plain task would commit.
 
-The job flushes there, while the context of its decorators is active, and commits later. By then `session.new`, `dirty`
-and `deleted` are empty.
+The job flushes there, and commits later. By then `session.new`, `dirty` and `deleted` are empty. If a wrapper of the
+handler is still to run, no moment suits every listener, so they wait for the commit.
 """
 
+import logging
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from typing import Any
 
 from sqlalchemy.orm import Session
 
-from harness.core.edits import copy_containers
 from harness.db.listeners import add_listener
 from harness.transaction.other_sessions import has_changes
 
@@ -48,6 +49,23 @@ def flush_as_commit(session: Session, committing: Callable[[], AbstractContextMa
     add_listener(session, "after_flush", _end_skipping)
 
 
+def flush_inside_wrapper(session: Session, job: str) -> None:
+    """Flush in the context of the handler's wrappers. They may yet add work for a listener, which must run once."""
+    if list_listeners_to_precede_flush(session):
+        _warn_of_hidden_changes(job)
+    session.flush()
+
+
+@cache
+def _warn_of_hidden_changes(job: str) -> None:
+    logging.getLogger("harness").warning(
+        "Job %s flushes inside its decorator or base class, and commits afterwards, so a before_commit listener finds "
+        "session.new, dirty and deleted empty. If it reads them, pass defer_commits=True and call session.commit() in "
+        "the handler. Otherwise nothing needs changing.",
+        job,
+    )
+
+
 def _is_ours(value: object) -> bool:
     return (getattr(value, "__module__", None) or "").startswith("harness.")
 
@@ -66,7 +84,6 @@ class _SkippingEvent:
         self.original = dispatch.before_commit.for_modify(dispatch)
         self._called = called
         self._transaction = session.get_transaction()
-        self._info = copy_containers(session.info, {})
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.original, name)
@@ -77,16 +94,8 @@ class _SkippingEvent:
     def __call__(self, session: Session) -> None:
         is_outermost = not session.in_nested_transaction()
         is_same_commit = is_outermost and session.get_transaction() is self._transaction and not has_changes(session)
-        is_same_commit = is_same_commit and not self._has_new_info(session)
         if is_outermost:
             _end_skipping(session)
         for listener in list(self.original):
             if not (is_same_commit and listener in self._called):
                 listener(session)
-
-    def _has_new_info(self, session: Session) -> bool:
-        """Return whether a decorator has since put something in `session.info`, where listeners find their work."""
-        theirs = {key: value for key, value in session.info.items() if not _is_ours(key)}
-        with suppress(Exception):  # a new value may be impossible to compare
-            return bool((self._info | theirs) != self._info)
-        return True

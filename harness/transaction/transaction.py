@@ -35,7 +35,7 @@ from harness.db.silence import DETECTOR
 from harness.db.sockets import detach
 from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
-from harness.transaction.before_commit import flush_as_commit
+from harness.transaction.before_commit import flush_as_commit, flush_inside_wrapper
 from harness.transaction.changes import Changes
 from harness.transaction.explain import explain, explain_abort
 from harness.transaction.guesses import SoftLimit, note_transaction_use
@@ -587,17 +587,24 @@ class JobTransaction(ABC):
         if self._session is not None:
             self._session.flush()
 
-    def finish(self) -> None:
-        """Make the handler's writes so far part of the next commit. Closing a session no longer discards them."""
+    def finish(self, *, in_wrapper: bool = False) -> None:
+        """Make the handler's writes so far part of the next commit. Closing a session no longer discards them.
+
+        With `in_wrapper`, a decorator or a base class's `__call__` runs on before that commit.
+        """
         self.finishing = True
         if self.unawaited:
             self.guard.fail(next(iter(self.unawaited)).problem)
-        self._flush_before_commit()
+        self._flush_before_commit(in_wrapper=in_wrapper)
         if self.observer:
             self.observer.finish()
 
-    def _flush_before_commit(self) -> None:
-        if self._session is not None:
+    def _flush_before_commit(self, *, in_wrapper: bool) -> None:
+        if self._session is None:
+            return
+        if in_wrapper:
+            flush_inside_wrapper(self._session, self.options.task)
+        else:
             flush_as_commit(self._session)
 
     def restore_returned(self) -> None:

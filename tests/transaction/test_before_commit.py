@@ -100,29 +100,78 @@ def test_listener_commits_through_a_connection_of_its_own(engine, through):
     assert read_notes(engine) == ["added", "audit", "changed"]
 
 
-def test_listener_runs_inside_the_decorators(run, engine, seen):
-    @functools.wraps(change)
-    def as_tenant(*args, **kwargs):
+def as_tenant(handler):
+    @functools.wraps(handler)
+    def wrapper(*args, **kwargs):
         token = TENANT.set("acme")
         try:
             return handler(*args, **kwargs)
         finally:
             TENANT.reset(token)
 
-    handler = change
-    run(as_tenant)
+    return wrapper
+
+
+def commits_after_wrappers(run):
+    return run.keywords["defer_commits"] or run.keywords["sessions"] is None
+
+
+def test_listener_runs_inside_the_decorators(run, engine, seen, request):
+    reason = "The decorator may still add work for the listener, which therefore waits for the commit."
+    request.applymarker(pytest.mark.xfail(commits_after_wrappers(run), strict=True, reason=reason))
+    run(as_tenant(change))
     assert (seen, read_notes(engine)) == ([CHANGES], ["added", "audit by acme", "changed"])
 
 
-def test_listener_sees_the_later_changes_of_a_decorator(run, seen):
+def test_job_warns_if_its_flush_hides_changes_from_a_listener(run, seen, caplog):
+    run(as_tenant(change))
+    assert ("finds session.new, dirty and deleted empty" in caplog.text) == (seen != [CHANGES])
+
+
+@pytest.mark.parametrize("has_sessions", [True, False])
+def test_listener_sees_the_changes_at_the_commit_that_the_warning_names(engine, seen, caplog, has_sessions):
+    def handler(session: Session):
+        change(session)
+        session.commit()
+
+    apply(as_tenant(handler), engine, sessionmaker(engine) if has_sessions else None, defer_commits=True)
+    assert (seen[0], "audit by acme" in read_notes(engine), caplog.text) == (CHANGES, True, "")
+
+
+@pytest.mark.parametrize("work", ["row", "info"])
+def test_listener_runs_once_although_a_decorator_works_on(run, seen, work):
     @functools.wraps(change)
-    def adds_more(session):
+    def works_on(session):
         handler(session)
-        session.add(Note(text="more"))
+        session.add(Note(text="more")) if work == "row" else session.info.update(elapsed=1)
 
     handler = change
-    run(adds_more)
-    assert seen == [CHANGES, {"new": ["more"]}]
+    run(works_on)
+    if commits_after_wrappers(run):
+        assert seen == [{"new": ["more"]} if work == "row" else {}]
+    else:  # the session commits when the handler returns, and again for the decorator's row
+        assert seen == [CHANGES, {"new": ["more"]}][: 2 if work == "row" else 1]
+
+
+@pytest.mark.parametrize("has_sessions", [True, False])
+def test_listener_finds_what_a_base_class_has_queued(engine, has_sessions):
+    queue = []
+
+    def drain(session):
+        while queue:
+            session.add(Note(text=queue.pop()))
+
+    class Announces(Task):
+        def __call__(self):
+            self.run()
+            queue.append("late")
+
+    event.listen(Session, "before_commit", drain)
+    try:
+        apply(change, engine, sessionmaker(engine) if has_sessions else None, base=Announces, defer_commits=True)
+    finally:
+        event.remove(Session, "before_commit", drain)
+    assert read_notes(engine) == ["added", "changed", "late"]
 
 
 def test_listener_finds_what_a_decorator_has_left_in_the_session_info(run, engine):
@@ -147,7 +196,6 @@ def test_listener_finds_what_a_decorator_has_left_in_the_session_info(run, engin
     assert read_notes(engine) == ["added", "gone", "old", "placed", "saw old"]
 
 
-@pytest.mark.xfail(strict=True, reason="The listener has run when the handler returned, and no object has changed.")
 def test_listener_runs_after_the_statements_of_a_decorator(engine):
     found = []
 

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
 from harness.db.drivers import TxStatus, get_status
-from harness.transaction.before_commit import flush_as_commit, list_listeners_to_precede_flush
+from harness.transaction.before_commit import flush_as_commit, flush_inside_wrapper, list_listeners_to_precede_flush
 from harness.transaction.emulation.after_commit import defer_after_commit
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
 from harness.transaction.emulation.loaded_values import LoadedValues, may_hold_objects
@@ -216,14 +216,17 @@ class SessionsObserver(JobObserver):
         while self.state.savepoints.stack:
             self.state.savepoints.release_top()
 
-    def flush_before_commit(self) -> None:
+    def flush_before_commit(self, *, in_wrapper: bool) -> None:
         """Flush the sessions, without hiding their changes from `before_commit` listeners."""
         self.adopt_given()
         for session in list(self.sessions):
             if not session.in_transaction():  # any change would have begun one
                 continue
-            if not self.options.defer_commits or self.transaction.injected or self.options.external:
+            is_ours_to_commit = self.transaction.injected or self.options.external
+            if not self.options.defer_commits or (is_ours_to_commit and not in_wrapper):
                 flush_as_commit(session, self.state.as_harness)
+            elif is_ours_to_commit:
+                flush_inside_wrapper(session, self.options.task)
             elif list_listeners_to_precede_flush(session):  # a base class decides whether they run
                 self._unflushed.add(session.get_transaction())
                 self._left_open.add(session)

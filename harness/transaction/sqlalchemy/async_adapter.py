@@ -90,8 +90,8 @@ class AsyncTransaction(SessionsTransaction):
         self.unawaited.add(call)
         return run()
 
-    def finish(self) -> None:
-        super().finish()
+    def finish(self, *, in_wrapper: bool = False) -> None:
+        super().finish(in_wrapper=in_wrapper)
         self._run_writes()
 
     def _settle(self, *, implicit: bool) -> None:

@@ -143,8 +143,8 @@ class SessionsTransaction(JobTransaction):
         for session in list(self.observer.sessions):
             session.flush()
 
-    def _flush_before_commit(self) -> None:
-        self.observer.flush_before_commit()
+    def _flush_before_commit(self, *, in_wrapper: bool) -> None:
+        self.observer.flush_before_commit(in_wrapper=in_wrapper)
 
     def resume(self, *, read_only: bool = False) -> None:
         # A checkpoint expires objects like any commit, so that a long job does not keep them all.
