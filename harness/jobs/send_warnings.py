@@ -2,10 +2,14 @@
 
 import sys
 import warnings
+from uuid import UUID
+
+from kombu.utils import json
 
 from harness.core.error_names import with_name
 from harness.core.errors import DualWrite
 from harness.core.job_ids import JobId, normalize_id
+from harness.jobs.bases import overrides
 from harness.jobs.invocation import Invocation
 from harness.jobs.options.option import warn_once
 from harness.jobs.sending import is_dual_write
@@ -25,11 +29,17 @@ def warn_of_id_for_text(task: JobBase, base: type, name: str, kind: type, serial
     """Warn of the wrong hint that a promoted task has most often. The worker still decides, as it may be newer."""
     later_classes = type(task).__mro__[type(task).__mro__.index(base) :]
     may_convert = any("apply_async" in vars(each) for each in later_classes if each not in base.__mro__)
-    if not may_convert and (kind is int or serializer in ("json", "pickle")):  # another may write a UUID as text
+    may_convert = may_convert or overrides(type(task), "before_start", base)
+    if not may_convert and (kind is int or _keeps_uuid(serializer)):
         warn_once(
             f"Job {task.name} takes {name}: str, but is sent a value of type {kind.__name__}, so it will become a dead "
             f"letter. Send str({name}), or add `| {kind.__name__}` to the hint."
         )
+
+
+def _keeps_uuid(serializer: str) -> bool:
+    """Return whether a UUID is known to arrive as one. The application may have told kombu to write it as text."""
+    return serializer == "pickle" or (serializer == "json" and isinstance(json.loads(json.dumps(UUID(int=0))), UUID))
 
 
 #: The tasks for which a `DualWrite` warning was already issued.

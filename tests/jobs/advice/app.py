@@ -330,8 +330,16 @@ def define_takers():
 
     def takes_uuid(pk: str | UUID): ...
 
+    class Converts(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            if args:
+                args[0] = str(args[0])
+            else:
+                kwargs["pk"] = str(kwargs["pk"])
+
     for name in ("number_for_text", "uuid_for_text", "text_for_text"):
         harness.job(name=name)(takes_text)
+    harness.job(name="converted", base=Converts)(takes_text)
     harness.job(name="unvalidated", validate=False)(takes_text)
     harness.job(name="number_for_union")(takes_number)
     harness.job(name="uuid_for_union")(takes_uuid)

@@ -169,6 +169,7 @@ def test_immediate_send_or_chain_gets_the_result(site, name):
         ("number_for_union", "done", []),
         ("uuid_for_union", "done", []),
         ("unvalidated", "done", []),
+        ("converted", "done", []),
     ],
 )
 def test_sender_is_warned_once_of_an_id_that_the_worker_rejects(site, name, ending, warnings):
