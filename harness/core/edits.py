@@ -14,7 +14,6 @@ from copy import copy, deepcopy
 from dataclasses import is_dataclass
 from functools import cache, lru_cache
 from io import BytesIO
-from types import FunctionType
 from typing import Any, NamedTuple, TypeVar
 
 import pydantic
@@ -25,6 +24,8 @@ from harness.core.hints import find_schemas
 T = TypeVar("T")
 _SCALARS = frozenset((str, int, float, bool, type(None)))
 _CACHED_ADAPTERS = 1024
+#: The attributes with which a class decides how it is copied.
+_COPYING = ("__copy__", "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__", "__slots__")
 #: The name of the job whose arguments are being prepared for a message.
 _SENDING: ContextVar[str | None] = ContextVar("harness_sending_arguments", default=None)
 
@@ -298,24 +299,32 @@ def copy_containers(value: Any, copies: dict[int, Any]) -> Any:
         return copies.get(id(value), value)
     if type(value) in (dict, list):
         return _copy_parts(value, value.copy(), copies)
-    if may_notify_owner(value):
+    if is_relationship(value):
         return value
     try:
-        return _copy_parts(value, marks.mark(copy(value), marks.get_marks(value)), copies)
+        return _copy_parts(value, marks.mark(_copy_quietly(value), marks.get_marks(value)), copies)
     except Exception:  # a subclass may be immutable
         copies[id(value)] = value
         return value
 
 
-def may_notify_owner(value: Any) -> bool:
-    """Return whether `copy` would give a container's attributes to a new one, and then fill that with its own methods.
+def is_relationship(value: Any) -> bool:
+    """Return whether a container is an ORM relationship, whose copy would report each item to its owner as new."""
+    return hasattr(type(value), "_sa_adapter") and value._sa_adapter is not None
 
-    The copy of an ORM relationship would report each item to the original's owner as newly appended.
-    """
+
+def _copy_quietly(value: Any) -> Any:
+    """Copy a container. `copy` would fill it through its own `append` or `__setitem__`, which may notify an owner."""
     kind = type(value)
-    if not getattr(value, "__dict__", None) or hasattr(kind, "__copy__"):
-        return False
-    return any(isinstance(getattr(kind, name, None), FunctionType) for name in ("append", "add", "__setitem__"))
+    if isinstance(value, set) or any(getattr(kind, name, None) is not getattr(object, name, None) for name in _COPYING):
+        return copy(value)
+    made: Any
+    if isinstance(value, list):
+        list.extend(made := list.__new__(kind), list.__iter__(value))
+    else:
+        dict.update(made := dict.__new__(kind), dict.items(value))
+    vars(made).update(vars(value))
+    return made
 
 
 def _copy_parts(value: Any, made: Any, copies: dict[int, Any]) -> Any:

@@ -18,7 +18,7 @@ from typing import Any
 from uuid import UUID
 
 from harness.core import marks
-from harness.core.edits import ContainerUnpickler, copy_containers, may_notify_owner, renew_objects
+from harness.core.edits import ContainerUnpickler, copy_containers, is_relationship, renew_objects
 from harness.core.validation import Call
 
 #: A handler cannot edit these.
@@ -28,6 +28,8 @@ _SCALARS = (str, int, float, bool, type(None))
 #: The modules of common models, whose pickling edits nothing. Restoring their attributes would triple the cost.
 _HARMLESS_PICKLING = ("pydantic.main", "sqlalchemy.orm.state", "django.db.models.base")
 _CACHED_CLASSES = 1024
+#: By their IDs.
+Objects = Mapping[int, Any]
 
 
 class ArgumentSnapshot:
@@ -36,27 +38,39 @@ class ArgumentSnapshot:
     Args:
         value: The argument.
         only: The classes whose instances to copy. Any other object, such as a client that a hook has added, is shared.
+        replacing: Objects to share in the place of others, by the IDs of those others.
     """
 
-    def __init__(self, value: Any, only: Container[type] | None = None) -> None:
-        pickler = _Pickler(file := BytesIO(), only)
+    def __init__(self, value: Any, only: Container[type] | None = None, replacing: Objects | None = None) -> None:
+        pickler = _Pickler(file := BytesIO(), only, replacing or {})
         #: None if the argument cannot be copied, for example because it is nested too deeply.
         self.pickled: bytes | None = None
         with suppress(Exception):
             pickler.dump(value)
+            pickler.dump([*pickler.copied.values()])  # tells which copy is whose
             self.pickled = file.getvalue()
         #: The objects that a copy does not share, by their IDs.
         self.objects = pickler.copied
         self.shared = pickler.shared
+        #: The attributes of the objects that choose what their pickle holds, by the IDs of those objects.
+        self.attributes = pickler.attributes
+        self._only = only
 
     def is_same(self, other: "ArgumentSnapshot") -> bool:
         return self.pickled == other.pickled and all(map(is_, self.shared, other.shared))
 
-    def copy(self, default: Any) -> Any:
-        """Return a copy, or `default` if there is none. Not every object that can be pickled can be loaded."""
+    def copy(self, default: Any, constants: Container[int] = ()) -> Any:
+        """Return a copy, or `default` if there is none. Not every object that can be pickled can be loaded.
+
+        The copy shares the objects whose IDs are in `constants`.
+        """
         if self.pickled is not None and self.objects:
             with suppress(Exception):
-                return ContainerUnpickler(BytesIO(self.pickled), self.shared).load()
+                unpickler = ContainerUnpickler(BytesIO(self.pickled), self.shared)
+                value = unpickler.load()
+                pairs = zip(unpickler.load(), self.objects.values(), strict=True)
+                wrong = {id(made): each for made, each in pairs if id(each) in constants and made is not each}
+                return ArgumentSnapshot(value, self._only, wrong).copy(default) if wrong else value
         return default
 
 
@@ -76,9 +90,11 @@ def _list(call: Call) -> list[tuple[int | str, Any]]:
 class _Pickler(pickle.Pickler):
     """Pickles what it can. Classes stay in a list with the shared objects, so that they need not be importable."""
 
-    def __init__(self, file: BytesIO, only: Container[type] | None) -> None:
+    def __init__(self, file: BytesIO, only: Container[type] | None, replacing: Objects) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self._only = only
+        self._replacing = replacing
+        self.attributes: dict[int, dict[str, Any]] = {}
         self.copied: dict[int, Any] = {}
         self.shared: list[Any] = []
 
@@ -87,10 +103,15 @@ class _Pickler(pickle.Pickler):
             return NotImplemented
         if (found := marks.get_marks(obj)) is not None:  # its own pickle omits them
             return marks.mark, (marks.plain(obj), found)
-        if not isinstance(obj, _IMMUTABLE) and (self._only is None or type(obj) in self._only):
+        kind: type = type(obj)
+        if id(obj) in self._replacing:
+            obj = self._replacing[id(obj)]
+        elif not isinstance(obj, _IMMUTABLE) and (self._only is None or kind in self._only):
             with suppress(Exception):  # a lock or a connection cannot be pickled
                 if isinstance(reduced := _reduce(obj), tuple):
                     self.copied[id(obj)] = obj
+                    if _has_own_pickling(kind):
+                        self.attributes[id(obj)] = dict(getattr(obj, "__dict__", {}))
                     return reduced
         self.shared.append(copy_containers(obj, {}))
         return ContainerUnpickler, (len(self.shared) - 1,)
@@ -153,15 +174,33 @@ def plan_renewal(
         return None
     classes = set(map(type, decoded.values()))
     now = take_snapshot(call, classes)
+    if not is_pickled and _is_irreplaceable(before_hooks, now):
+        return None
     edited = {key: each for key, each in now.items() if key not in before_hooks or not each.is_same(before_hooks[key])}
     if not edited:
         return partial(_renew, decode, [])
     if objects := _collect_objects(edited):
-        constants = _find_constants(decoded, decode)
-        classes = (classes | _find_parts(objects, classes - constants, is_pickled=is_pickled)) - constants
+        classes |= _find_parts(objects, classes, is_pickled=is_pickled)
     values = dict(_list(call))
     groups = [{key: values[key] for key in keys} for keys in _group_by_objects(now) if keys & edited.keys()]
     return partial(_renew, decode, [(set(group), ArgumentSnapshot(group, classes)) for group in groups])
+
+
+def _is_irreplaceable(before: CallSnapshot, now: CallSnapshot) -> bool:
+    """Return whether an object has something that a copy would lack: a session, or an attribute that a hook has set.
+
+    Such arguments stay as they are.
+    """
+    states = (each for each in _collect_objects(now).values() if type(each).__module__ == "sqlalchemy.orm.state")
+    if any(getattr(each, "session_id", None) for each in states):
+        return True
+    earlier = {key: value for argument in before.values() for key, value in argument.attributes.items()}
+    return any(
+        key in earlier and earlier[key].get(name, earlier) is not value
+        for argument in now.values()
+        for key, attributes in argument.attributes.items()
+        for name, value in attributes.items()
+    )
 
 
 def _group_by_objects(snapshot: CallSnapshot) -> list[set[int | str]]:
@@ -176,14 +215,14 @@ def _group_by_objects(snapshot: CallSnapshot) -> list[set[int | str]]:
     return list({id(group): group for group in groups.values()}.values())
 
 
-def _find_parts(objects: Mapping[int, Any], classes: set[type], *, is_pickled: bool) -> set[type]:
+def _find_parts(objects: Objects, classes: set[type], *, is_pickled: bool) -> set[type]:
     """Return the classes of what a hook has loaded into the decoded objects, such as an ORM relationship.
 
     Without pickle the application may rely on their identity, so only a collection that is bound to its owner counts.
     """
     by_class: dict[type, list[Any]] = {}
     for part in ArgumentSnapshot(list(objects.values()), classes).shared:
-        if not isinstance(part, _IMMUTABLE) and (is_pickled or may_notify_owner(part)):
+        if not isinstance(part, _IMMUTABLE) and (is_pickled or is_relationship(part)):
             by_class.setdefault(type(part), []).append(part)
     found: set[type] = set()
     for parts in by_class.values():
@@ -197,15 +236,11 @@ def _collect_objects(snapshot: CallSnapshot) -> dict[int, Any]:
     return {key: value for argument in snapshot.values() for key, value in argument.objects.items()}
 
 
-def _find_constants(decoded: Mapping[int, Any], decode: Callable[[], Call]) -> set[type]:
-    """Return the classes for which the decoder returns an existing instance. A copy would not be that instance."""
-    with suppress(Exception):
-        return {type(value) for key, value in _collect_objects(take_snapshot(decode())).items() if key in decoded}
-    return set()
-
-
 def _renew(decode: Callable[[], Call], edited: list[tuple[set[int | str], ArgumentSnapshot]], kept: Call) -> Call:
-    values = dict(_list(renew_objects(kept, decode())))
+    decoded = decode()
+    values = dict(_list(renew_objects(kept, decoded)))
+    # A decoder may return an existing instance, which the application compares by identity.
+    constants = _collect_objects(take_snapshot(decoded)) if edited else {}
     for keys, snapshot in edited:
-        values |= snapshot.copy(default={key: value for key, value in _list(kept) if key in keys})
+        values |= snapshot.copy({key: value for key, value in _list(kept) if key in keys}, constants)
     return tuple(values[position] for position in range(len(kept[0]))), {name: values[name] for name in kept[1]}

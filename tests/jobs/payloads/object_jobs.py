@@ -93,6 +93,27 @@ class Counted:
         Counted.pickles += 1
 
 
+class Document:
+    """Its pickle omits the client that a hook attaches."""
+
+    client = None
+
+    def __getstate__(self):
+        return {name: value for name, value in vars(self).items() if name != "client"}
+
+
+class Watched(list):
+    """Tells its owner of each new item."""
+
+    def __init__(self, owner, items=()):
+        super().__init__(items)
+        self.owner = owner
+
+    def append(self, item):
+        self.owner.append(item)
+        super().append(item)
+
+
 class Currency:
     """Its decoder returns a constant, which the application compares by identity."""
 
@@ -182,6 +203,29 @@ def define(shop):
     def count_pickles(session: Session, job: Job, counted):
         note(session, job.id, counted.pickles)
 
+    class Attaches(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            args[0].client = "attached"
+
+    def upload(session: Session, job: Job, document):
+        deadlock_once(session, job)
+        note(session, job.id, str(document.client))
+
+    class Wraps(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            kwargs["items"] = Watched([], [1, 2])
+
+    def drain(session: Session, job: Job, items=None):
+        while items:
+            note(session, job.id, f"{items.pop()} {items.owner}")
+        deadlock_once(session, job)
+
+    def pay(session: Session, job: Job, order, edit):
+        [basket] = order["baskets"]
+        while basket.lines:
+            note(session, job.id, f"{basket.lines.pop() is EURO} {order['tenant']}")
+        deadlock_once(session, job)
+
     class ReadsLabels(JobTask):
         def before_start(self, task_id, args, kwargs):
             with shop.sessions() as session:
@@ -227,6 +271,9 @@ def define(shop):
         job(function, base=ReadsBasket)
     job(mail_basket, base=AddsMailer)
     job(count_pickles)
+    job(upload, base=Attaches)
+    job(drain, base=Wraps)
+    job(pay, base=Edits)
     job(label, base=ReadsLabels)
     job(place, base=ReadsRow)
     job(ship, defer_commits=True)
@@ -245,6 +292,7 @@ def load_parcel(key):
 
 def register():
     register_type(Parcel, "parcel", lambda parcel: parcel.id, load_parcel)
+    register_type(Document, "document", lambda _: "", lambda _: Document())
     register_type(Currency, "currency", lambda _: "EUR", lambda _: EURO)
     register_type(Basket, "basket", lambda basket: basket.lines, lambda lines: Basket(*lines))
 

@@ -5,7 +5,9 @@ from uuid import uuid4
 import pytest
 from celery import chord, group
 from kombu.utils import json
+from pydantic import BaseModel, model_validator
 from sqlalchemy import ForeignKey, event
+from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from harness.core.snapshots import plan_renewal, take_snapshot
@@ -13,11 +15,13 @@ from tests.jobs.payloads.object_jobs import (
     EURO,
     Basket,
     Counted,
+    Document,
     Mailer,
     MailerSettings,
     Model,
     ReducedMailer,
     SlottedMailer,
+    Watched,
     define,
     load_parcel,
     register,
@@ -73,6 +77,62 @@ def run_to_completion(shop, job, *args, serializer="pickle"):
     job_id = job.apply_async(args, serializer=serializer, ignore_result=True).id
     assert shop.wait_for_outcomes(job_id, 1) == ["completed"]
     return shop.notes(job_id)
+
+
+def test_immediate_retry_renews_an_edited_object_around_its_constant(shop, registered):
+    order = {"baskets": [Basket(EURO, EURO)]}
+    assert run_to_completion(shop, shop.pay, order, "dictionary", serializer="json") == ["True acme"] * 2
+
+
+def test_immediate_retry_keeps_what_a_hook_has_attached_and_pickle_omits(shop, registered):
+    assert run_to_completion(shop, shop.upload, Document(), serializer="json") == ["attached"]
+
+
+def test_immediate_retry_gets_a_copy_of_a_list_subclass_without_notifying_its_owner(shop):
+    assert run_to_completion(shop, shop.drain, serializer="json") == ["2 []", "1 []"]
+
+
+def test_watched_list_in_the_arguments_notifies_no_owner(shop):
+    @shop.harness.job(shared=False)
+    def measure(items):
+        return len(items)
+
+    assert (measure.apply(args=[Watched(owner := [], [1, 2])]).get(), owner) == (2, [])
+
+
+class Settings(dict):
+    def __init__(self, **values):
+        super().__init__(values)
+        self.changed = set()
+
+    def __setitem__(self, key, value):
+        self.changed.add(key)
+        super().__setitem__(key, value)
+
+
+def load_mutable_column(**values):
+    made = MutableDict(values)
+    assert not made._parents  # a column's value has this attribute
+    return made
+
+
+@pytest.mark.parametrize("build", [Settings, load_mutable_column])
+def test_validator_edits_a_subclass_of_dict_once(shop, build):
+    class Payment(BaseModel):
+        amount: int
+
+        @model_validator(mode="before")
+        @classmethod
+        def to_cents(cls, data):
+            data["amount"] *= 100
+            return data
+
+    @shop.harness.job(name=uuid4().hex, shared=False)
+    def charge(payment: Payment): ...
+
+    with shop.sessions() as session:  # rolled back, because the worker lacks this job
+        shop.harness.enqueue(session, charge, data := build(amount=5))
+    assert data == {"amount": 5}
 
 
 def test_immediate_retry_keeps_an_object_that_two_arguments_share(shop):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from celery import Celery
 from sqlalchemy import create_engine, make_url, text
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import scoped_session, sessionmaker
 
 from harness import Harness
 from harness.testing import failpoints
@@ -20,6 +20,8 @@ class Shop(NamedTuple):
     sessions: sessionmaker
     state: State = None
     worker: ForkedWorker = None
+    #: The harness has this in place of `sessions`, if `define.is_scoped` is set.
+    scoped: scoped_session = None
 
     def __getattr__(self, name):
         return self.harness.app.tasks[name]
@@ -48,7 +50,8 @@ def build(define, broker, database, settings):
     app = Celery("shop", broker=broker, set_as_current=False)
     app.conf.update(task_default_queue="shop", task_time_limit=300, **settings)
     sessions = sessionmaker(create_engine(make_url(database).set(drivername="postgresql+psycopg2")))
-    shop = Shop(Harness(app, sessions=sessions), sessions)
+    scoped = scoped_session(sessions) if getattr(define, "is_scoped", False) else None
+    shop = Shop(Harness(app, sessions=scoped or sessions), sessions, scoped=scoped)
     define(shop)
     return shop
 
