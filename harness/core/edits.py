@@ -25,7 +25,7 @@ T = TypeVar("T")
 _SCALARS = frozenset((str, int, float, bool, type(None)))
 _CACHED_ADAPTERS = 1024
 #: The attributes with which a class decides how it is copied.
-_COPYING = ("__copy__", "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__", "__slots__")
+_COPYING = ("__copy__", "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__")
 #: The name of the job whose arguments are being prepared for a message.
 _SENDING: ContextVar[str | None] = ContextVar("harness_sending_arguments", default=None)
 
@@ -299,8 +299,6 @@ def copy_containers(value: Any, copies: dict[int, Any]) -> Any:
         return copies.get(id(value), value)
     if type(value) in (dict, list):
         return _copy_parts(value, value.copy(), copies)
-    if is_relationship(value):
-        return value
     try:
         return _copy_parts(value, marks.mark(_copy_quietly(value), marks.get_marks(value)), copies)
     except Exception:  # a subclass may be immutable
@@ -308,22 +306,21 @@ def copy_containers(value: Any, copies: dict[int, Any]) -> Any:
         return value
 
 
-def is_relationship(value: Any) -> bool:
-    """Return whether a container is an ORM relationship, whose copy would report each item to its owner as new."""
-    return hasattr(type(value), "_sa_adapter") and value._sa_adapter is not None
-
-
 def _copy_quietly(value: Any) -> Any:
     """Copy a container. `copy` would fill it through its own `append` or `__setitem__`, which may notify an owner."""
-    kind = type(value)
-    if isinstance(value, set) or any(getattr(kind, name, None) is not getattr(object, name, None) for name in _COPYING):
+    kind: Any = type(value)
+    base: Any = list if isinstance(value, list) else dict
+    is_custom = any(getattr(kind, name, None) is not getattr(object, name, None) for name in _COPYING)
+    has_slots = any(vars(each).get("__slots__") for each in kind.__mro__)
+    if is_custom or has_slots or isinstance(value, set) or kind.__new__ is not base.__new__:
         return copy(value)
-    made: Any
-    if isinstance(value, list):
-        list.extend(made := list.__new__(kind), list.__iter__(value))
+    made = base.__new__(kind)
+    if base is list:
+        list.extend(made, list.__iter__(value))
     else:
-        dict.update(made := dict.__new__(kind), dict.items(value))
-    vars(made).update(vars(value))
+        dict.update(made, dict.items(value))
+    if kind.__dictoffset__:
+        vars(made).update(vars(value))
     return made
 
 

@@ -18,7 +18,7 @@ from typing import Any
 from uuid import UUID
 
 from harness.core import marks
-from harness.core.edits import ContainerUnpickler, copy_containers, is_relationship, renew_objects
+from harness.core.edits import ContainerUnpickler, copy_containers, renew_objects
 from harness.core.validation import Call
 
 #: A handler cannot edit these.
@@ -54,6 +54,9 @@ class ArgumentSnapshot:
         self.shared = pickler.shared
         #: The attributes of the objects that choose what their pickle holds, by the IDs of those objects.
         self.attributes = pickler.attributes
+        states = (each for each in self.objects.values() if type(each).__module__ == "sqlalchemy.orm.state")
+        #: Whether an ORM object among them belongs to a session.
+        self.is_attached = any(getattr(each, "session_id", None) for each in states)
         self._only = only
 
     def is_same(self, other: "ArgumentSnapshot") -> bool:
@@ -187,12 +190,11 @@ def plan_renewal(
 
 
 def _is_irreplaceable(before: CallSnapshot, now: CallSnapshot) -> bool:
-    """Return whether an object has something that a copy would lack: a session, or an attribute that a hook has set.
+    """Return whether neither a copy nor a newly decoded object would be what the hooks have left.
 
-    Such arguments stay as they are.
+    An ORM object may have joined or left a session, and a pickle may omit an attribute that a hook has set.
     """
-    states = (each for each in _collect_objects(now).values() if type(each).__module__ == "sqlalchemy.orm.state")
-    if any(getattr(each, "session_id", None) for each in states):
+    if any(argument.is_attached for argument in (*before.values(), *now.values())):
         return True
     earlier = {key: value for argument in before.values() for key, value in argument.attributes.items()}
     return any(
@@ -222,7 +224,7 @@ def _find_parts(objects: Objects, classes: set[type], *, is_pickled: bool) -> se
     """
     by_class: dict[type, list[Any]] = {}
     for part in ArgumentSnapshot(list(objects.values()), classes).shared:
-        if not isinstance(part, _IMMUTABLE) and (is_pickled or is_relationship(part)):
+        if not isinstance(part, _IMMUTABLE) and (is_pickled or hasattr(type(part), "_sa_adapter")):
             by_class.setdefault(type(part), []).append(part)
     found: set[type] = set()
     for parts in by_class.values():

@@ -220,6 +220,16 @@ def define(shop):
             note(session, job.id, f"{items.pop()} {items.owner}")
         deadlock_once(session, job)
 
+    class AddsLabels(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            self.request.parcel = Parcel(labels=[Label(id=1), Label(id=2)])
+            kwargs["labels"] = self.request.parcel.labels
+
+    def print_labels(session: Session, job: Job, labels=None):
+        while labels:
+            note(session, job.id, list.pop(labels).id)
+        deadlock_once(session, job)
+
     def pay(session: Session, job: Job, order, edit):
         [basket] = order["baskets"]
         while basket.lines:
@@ -273,6 +283,7 @@ def define(shop):
     job(count_pickles)
     job(upload, base=Attaches)
     job(drain, base=Wraps)
+    job(print_labels, base=AddsLabels)
     job(pay, base=Edits)
     job(label, base=ReadsLabels)
     job(place, base=ReadsRow)

@@ -33,12 +33,26 @@ def define(shop):
             args[0].note = "running"
             db.commit()
 
-    def finish(job: Job, entry, deadlock):
-        entry.note += ", done"
-        db.flush()
+    class Detaches(Removes):
+        def before_start(self, task_id, args, kwargs):
+            db.remove()
+
+    @shop.harness.app.task(name="attach", shared=False, base=Detaches, defer_commits=True)
+    def attach(job: Job, entry, deadlock):
+        db.add(entry)
+        deadlock_once(job, deadlock)
+        entry.note = "done"
+        db.commit()
+
+    def deadlock_once(job, deadlock):
         if deadlock and job.id not in seen:
             seen.add(job.id)
             db.execute(text("DO $$ BEGIN RAISE 'deadlock detected' USING errcode = '40P01'; END $$"))
+
+    def finish(job: Job, entry, deadlock):
+        entry.note += ", done"
+        db.flush()
+        deadlock_once(job, deadlock)
         db.commit()
 
     for name, base in ("finish", Starts), ("finish_unstarted", Removes):

@@ -92,6 +92,10 @@ def test_immediate_retry_gets_a_copy_of_a_list_subclass_without_notifying_its_ow
     assert run_to_completion(shop, shop.drain, serializer="json") == ["2 []", "1 []"]
 
 
+def test_immediate_retry_gets_a_relationship_as_the_hook_left_it(shop):
+    assert run_to_completion(shop, shop.print_labels, serializer="json") == ["2", "1"]
+
+
 def test_watched_list_in_the_arguments_notifies_no_owner(shop):
     @shop.harness.job(shared=False)
     def measure(items):

@@ -24,6 +24,10 @@ def test_handler_saves_the_object_that_its_hook_has_committed(shop):
     assert finish(shop, "finish") == ["running, done"]
 
 
+def test_immediate_retry_can_add_the_object_that_its_hook_has_detached(shop):
+    assert finish(shop, "attach", deadlock=True) == ["done"]
+
+
 @pytest.mark.xfail(strict=True, reason="The failed attempt closes the session, which detaches the object.")
 def test_immediate_retry_saves_the_object_that_its_hook_has_committed(shop):
     assert finish(shop, "finish", deadlock=True) == ["running, done"]
