@@ -175,6 +175,7 @@ def test_consumer_backs_off_while_server_is_busy(own_redis: Valkey) -> None:
 
     thread = threading.Thread(target=busy)
     with consuming(own_redis.url, unacked_restore_throttle=1_000_000) as channel:
+        channel.connection.cycle.maybe_restore_messages()  # the throttle lets kombu's first call through
         drained(channel, 1)
         thread.start()
         started = time.monotonic()

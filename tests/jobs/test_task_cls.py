@@ -1,8 +1,11 @@
 """With `task_cls=JobTask`, existing tasks behave as Celery documents."""
 
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +34,7 @@ def worker(broker_url: str, redis_url: str, database: str, tmp_path: Path) -> It
 @pytest.fixture
 def project(worker: Worker, broker_url: str, redis_url: str, database: str) -> Iterator[Celery]:
     """The project's app, configured as a producer."""
+    import_module("harness.canvas.callbacks")  # see `test_sender_gets_the_class_of_a_stored_error`
     app = make(broker_url, database, result_backend=redis_url)
     yield app
     app.backend.remove_pending_result = lambda result: None  # results may be garbage-collected after the server stops
@@ -135,3 +139,26 @@ def test_errback_jobs_run_once_with_each_supported_signature(project: Celery, st
     immutable = tasks["by_id"].si("fixed", "immutable")
     tasks["pay"].apply_async(("declined",), link_error=immutable)
     assert heard("fixed", 1) == [["fixed", "immutable"]]
+
+
+SENDER = """
+from celery import Celery
+from harness import Harness
+
+app = Celery("shop", broker="memory://", backend="cache+memory://")
+
+@Harness(app, database_url="postgresql:///shop").job
+def pay(): ...
+
+pay.delay()
+stored = {"exc_module": "harness.canvas.callbacks", "exc_type": "WrongArguments", "exc_message": ["invalid_payload"]}
+print(isinstance(app.backend.exception_to_python(stored), TypeError))
+"""
+
+
+@pytest.mark.process
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="Celery finds only imported classes, and a sender does not load ours."
+)
+def test_sender_gets_the_class_of_a_stored_error() -> None:
+    assert subprocess.check_output([sys.executable, "-c", SENDER], text=True).split() == ["True"]
