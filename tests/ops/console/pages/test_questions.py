@@ -33,7 +33,12 @@ class Operator:
         """Start at the overview."""
         self.page.goto(self.url)
         for name in links:
-            self.page.get_by_role("link", name=re.compile(f"^{name}")).first.click()
+            self.open(self.page.get_by_role("link", name=re.compile(f"^{name}")).first)
+
+    def open(self, link):
+        """Wait for the page to load. Chromium refuses a reload while it is switching pages."""
+        with self.page.expect_navigation():
+            link.click()
 
     def search(self, words):
         self.page.goto(self.url)
@@ -119,7 +124,7 @@ def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path,
         # Did order 4711's mail go out?
         ann.search("order_id=4711")
         ann.read("shop.send_mail order_id 4711 Completed")
-        page.get_by_role("link", name="shop.send_mail").click()
+        ann.open(page.get_by_role("link", name="shop.send_mail"))
         expect(page.locator("h1")).to_have_text("shop.send_mail completed")
         assert_surfaces_agree(mail.id, "completed")
 
@@ -131,7 +136,7 @@ def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path,
 
         # What fills this queue?
         ann.follow()
-        page.locator("#live-queues tr", has_text="images").get_by_role("link", name="What fills it?").click()
+        ann.open(page.locator("#live-queues tr", has_text="images").get_by_role("link", name="What fills it?"))
         ann.read(r"images 40 messages, the oldest for \d.* shop.resize 75.0%.* shop.thumbnail 25.0%")
         ann.look("queue")
         ann.search("order_id=6007")
@@ -180,7 +185,7 @@ def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path,
         ann.follow("Schedule")
         ann.read("shop.close_books nightly every day at 03:00 UTC [^,]*, failed .*03:00")
         ann.look("schedule")
-        page.get_by_role("row", name="shop.close_books").get_by_role("link", name="failed").click()
+        ann.open(page.get_by_role("row", name="shop.close_books").get_by_role("link", name="failed"))
         ann.read(f"{started} Dead-lettered.*the books do not balance")
 
         # A drained worker leaves its queue alone until it is resumed.
