@@ -23,7 +23,7 @@ from harness.core.hints import find_schemas
 
 T = TypeVar("T")
 _SCALARS = frozenset((str, int, float, bool, type(None)))
-_CACHED_ADAPTERS = 1024
+_CACHED_ADAPTERS = _CACHED_CLASSES = 1024
 #: The attributes with which a class decides how it is copied.
 _COPYING = ("__copy__", "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__")
 #: The name of the job whose arguments are being prepared for a message.
@@ -309,10 +309,7 @@ def copy_containers(value: Any, copies: dict[int, Any]) -> Any:
 def _copy_quietly(value: Any) -> Any:
     """Copy a container. `copy` would fill it through its own `append` or `__setitem__`, which may notify an owner."""
     kind: Any = type(value)
-    base: Any = list if isinstance(value, list) else dict
-    is_custom = any(getattr(kind, name, None) is not getattr(object, name, None) for name in _COPYING)
-    has_slots = any(vars(each).get("__slots__") for each in kind.__mro__)
-    if is_custom or has_slots or isinstance(value, set) or kind.__new__ is not base.__new__:
+    if (base := _find_plain_base(kind)) is None:
         return copy(value)
     made = base.__new__(kind)
     if base is list:
@@ -322,6 +319,15 @@ def _copy_quietly(value: Any) -> Any:
     if kind.__dictoffset__:
         vars(made).update(vars(value))
     return made
+
+
+@lru_cache(_CACHED_CLASSES)
+def _find_plain_base(kind: Any) -> Any:
+    """Return `list` or `dict` if a subclass adds only attributes to it, and does not decide how it is copied."""
+    base: Any = list if issubclass(kind, list) else dict
+    is_custom = any(getattr(kind, name, None) is not getattr(object, name, None) for name in _COPYING)
+    has_slots = any(vars(each).get("__slots__") for each in kind.__mro__)
+    return None if is_custom or has_slots or issubclass(kind, set) or kind.__new__ is not base.__new__ else base
 
 
 def _copy_parts(value: Any, made: Any, copies: dict[int, Any]) -> Any:
