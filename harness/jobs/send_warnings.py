@@ -39,7 +39,7 @@ def warn_of_id_for_text(task: JobBase, base: type, name: str, kind: type, serial
 
 def _keeps_uuid(serializer: str) -> bool:
     """Return whether a UUID is known to arrive as one. The application may have told kombu to write it as text."""
-    return serializer == "pickle" or (serializer == "json" and isinstance(json.loads(json.dumps(UUID(int=0))), UUID))
+    return serializer == "pickle" or (serializer == "json" and json._encoders.get(UUID, (None,))[0] == "uuid")
 
 
 #: The tasks for which a `DualWrite` warning was already issued.
