@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from celery import Celery
@@ -25,6 +26,7 @@ from harness.core.text import bounded
 
 if TYPE_CHECKING:
     from harness.delivery.types import Delivery
+    from harness.store.inbox import Arrival
 
 # Headers of a job's message.
 CORRELATION = "harness_correlation_id"
@@ -157,13 +159,20 @@ def _without_marks(headers: dict[Any, Any]) -> dict[Any, Any]:
     }
 
 
+@cache
+def _import_delivery_classes() -> tuple[type["Arrival"], type["Delivery"]]:
+    """Import these on first use, because they load SQLAlchemy. Repeating an import would slow down every job."""
+    from harness.delivery.types import Delivery
+    from harness.store.inbox import Arrival
+
+    return Arrival, Delivery
+
+
 def build_delivery(
     received: BrokerMessage, service: str, consumer: str | None = None, digest: bytes | None = None
 ) -> "Delivery":
     """Build the delivery for a message whose arguments have `digest`. Malformed relay headers are ignored."""
-    from harness.delivery.types import Delivery  # these load SQLAlchemy, which a producer may never need
-    from harness.store.inbox import Arrival
-
+    arrival_class, delivery_class = _import_delivery_classes()
     headers = received.message.headers
     marks = received.marks
     from_relay = GENERATION in marks
@@ -180,7 +189,7 @@ def build_delivery(
         # A worker that did not know the task wrote this row. No other consumer name is accepted from a message.
         consumer = unknown
     ignored = marks.get(IGNORES, "").split() if from_relay else []
-    arrival = Arrival(
+    arrival = arrival_class(
         service=service,
         consumer=consumer or unknown,
         task=task,
@@ -192,7 +201,7 @@ def build_delivery(
         priority=get_priority(received.message),
         correlation_id=get_correlation_id(headers, received.message.properties, job_id),
     )
-    return Delivery(
+    return delivery_class(
         arrival=arrival,
         generation=_number(generation) if from_relay else None,
         dispatches=(_number(dispatch) or 0) if dispatch else 0,

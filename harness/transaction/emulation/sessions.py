@@ -141,7 +141,7 @@ class SessionsObserver(JobObserver):
     def adopt_given(self) -> None:
         """Take over the given sessions that were first used where the job could not see it, as in a thread."""
         for session in self.given:
-            if session.in_transaction():
+            if session not in self.sessions and session.in_transaction():
                 self.note_session(session)
 
     def _list_job_sessions(self) -> list[Session]:

@@ -91,7 +91,8 @@ def _note_task(session: Session) -> None:
         return
     # A client's task may keep a database of its own. Any statement that does reach the job's connection is noted there.
     engine = getattr(transaction, "engine", None)
-    if engine is None or session.bind is None or _may_be_same_database(session.bind.engine.url, engine.url):
+    bind = session.bind
+    if engine is None or bind is None or bind is engine or _may_be_same_database(bind.engine.url, engine.url):
         note_transaction_use()
 
 
