@@ -7,8 +7,9 @@ from celery.signals import task_prerun
 from kombu.utils.json import register_type
 from sqlalchemy import ForeignKey, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, make_transient_to_detached, mapped_column, relationship
+from tenacity import wait_none
 
-from harness import Job, JobTask
+from harness import Job, JobTask, Policy
 from tests.rigs.apps.shop import load, note
 
 
@@ -203,6 +204,9 @@ def define(shop):
     def count_pickles(session: Session, job: Job, counted):
         note(session, job.id, counted.pickles)
 
+    def look_up(session: Session, job: Job, key: str):
+        note(session, job.id, key)
+
     class Attaches(JobTask):
         def before_start(self, task_id, args, kwargs):
             args[0].client = "attached"
@@ -247,6 +251,21 @@ def define(shop):
         deadlock_once(session, job)
         parcel.labels.append(Label())
 
+    class KeepsRowAttached(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            self.request.reader = shop.sessions()
+            self.request.reader.add(args[0])
+            self.request.reader.expire(args[0], ["labels"])
+
+        def after_return(self, *_):
+            self.request.reader.close()
+
+        on_retry = after_return
+
+    def count_labels(session: Session, job: Job, parcel):
+        note(session, job.id, f"{len(parcel.labels)} in attempt {job.attempt}")
+        deadlock_once(session, job)
+
     class ReadsRow(JobTask):
         def on_success(self, retval, task_id, args, kwargs):
             with shop.sessions.begin() as session:
@@ -281,11 +300,13 @@ def define(shop):
         job(function, base=ReadsBasket)
     job(mail_basket, base=AddsMailer)
     job(count_pickles)
+    job(look_up)
     job(upload, base=Attaches)
     job(drain, base=Wraps)
     job(print_labels, base=AddsLabels)
     job(pay, base=Edits)
     job(label, base=ReadsLabels)
+    job(count_labels, base=KeepsRowAttached, policy=Policy(wait=wait_none(), reason="the test cannot wait"))
     job(place, base=ReadsRow)
     job(ship, defer_commits=True)
     job(ship_first, defer_commits=True)

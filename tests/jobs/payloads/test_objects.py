@@ -1,6 +1,6 @@
 """An application's own objects in arguments and results, sent with pickle or a type that is registered with kombu."""
 
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
 from celery import chord, group
@@ -8,7 +8,7 @@ from kombu.utils import json
 from pydantic import BaseModel, model_validator
 from sqlalchemy import ForeignKey, event
 from sqlalchemy.ext.mutable import MutableDict
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
+from sqlalchemy.orm import DeclarativeBase, Mapped, make_transient_to_detached, mapped_column, relationship
 
 from harness.core.snapshots import plan_renewal, take_snapshot
 from tests.jobs.payloads.object_jobs import (
@@ -19,6 +19,7 @@ from tests.jobs.payloads.object_jobs import (
     Mailer,
     MailerSettings,
     Model,
+    Parcel,
     ReducedMailer,
     SlottedMailer,
     Watched,
@@ -160,6 +161,23 @@ def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_loaded(sho
     assert shop.state.sql("SELECT count(*) FROM labels WHERE parcel_id = :key", key=key) == [(1,)]
 
 
+def count_labels_after_a_deadlock(shop):
+    Model.metadata.create_all(shop.state.engine)
+    make_transient_to_detached(parcel := Parcel(id=100, labels=[]))
+    job_id = shop.count_labels.apply_async((parcel,), serializer="pickle", ignore_result=True).id
+    return until(lambda: shop.notes(job_id), 60)
+
+
+def test_job_completes_after_a_deadlock_although_a_hook_has_expired_its_pickled_row(shop):
+    [written] = count_labels_after_a_deadlock(shop)
+    assert written.startswith("0 in attempt")
+
+
+@pytest.mark.xfail(strict=True, reason="A copy belongs to no session, and decoding again would drop the hook's edits.")
+def test_immediate_retry_can_load_what_a_hook_has_expired_in_a_pickled_row(shop):
+    assert count_labels_after_a_deadlock(shop) == ["0 in attempt 1"]
+
+
 @pytest.mark.parametrize("kind", [Mailer, SlottedMailer, ReducedMailer])
 def test_getstate_does_not_edit_an_argument_of_a_job_with_a_hook(shop, kind):
     assert run_to_completion(shop, shop.mail, Basket(), kind()) == ["open"]
@@ -176,6 +194,12 @@ def test_getstate_does_not_edit_a_subclass_of_dict(shop):
 
 def test_job_without_hooks_never_calls_getstate(shop):
     assert run_to_completion(shop, shop.count_pickles, Counted()) == ["0"]
+
+
+def test_sender_is_not_warned_of_a_uuid_that_kombu_writes_as_text(shop, registered, caplog):
+    json.register_type(UUID, None, str)
+    assert run_to_completion(shop, shop.look_up, key := uuid4(), serializer="json") == [str(key)]
+    assert "takes key: str" not in caplog.text
 
 
 class Wrapper:
