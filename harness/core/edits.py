@@ -149,6 +149,7 @@ class _Edits:
 
     def _check_copy(self, copies: dict[int, Any]) -> Any:
         trial = copy_containers(self._value, copies)
+        _unbind_relationships(copies)
         try:
             return self._check(trial)
         except Exception as error:
@@ -166,6 +167,13 @@ class _Edits:
             if container != content:
                 container.clear()
                 (container.extend if isinstance(container, list) else container.update)(content)
+
+
+def _unbind_relationships(copies: dict[int, Any]) -> None:
+    """Keep the copies of SQLAlchemy's collections from reporting a trial's edits to the caller's rows."""
+    for original_id, made in copies.items():
+        if id(made) != original_id and hasattr(type(made), "_sa_adapter"):
+            made._sa_adapter = None
 
 
 def _unpack(value: Any) -> Any:

@@ -52,6 +52,8 @@ class ArgumentSnapshot:
         #: The objects that a copy does not share, by their IDs.
         self.objects = pickler.copied
         self.shared = pickler.shared
+        #: The same objects as `shared`, which holds a copy of each that is a container.
+        self.originals = pickler.originals
         #: The attributes of the objects that choose what their pickle holds, by the IDs of those objects.
         self.attributes = pickler.attributes
         states = (each for each in self.objects.values() if type(each).__module__ == "sqlalchemy.orm.state")
@@ -71,9 +73,10 @@ class ArgumentSnapshot:
             with suppress(Exception):
                 unpickler = ContainerUnpickler(BytesIO(self.pickled), self.shared)
                 value = unpickler.load()
-                pairs = zip(unpickler.load(), self.objects.values(), strict=True)
+                pairs = [*zip(unpickler.load(), self.objects.values(), strict=True)]
                 wrong = {id(made): each for made, each in pairs if id(each) in constants and made is not each}
-                return ArgumentSnapshot(value, self._only, wrong).copy(default) if wrong else value
+                only = {type(made) for made, _ in pairs}  # a pickle may rebuild an object as its base class
+                return ArgumentSnapshot(value, only, wrong).copy(default) if wrong else value
         return default
 
 
@@ -100,6 +103,7 @@ class _Pickler(pickle.Pickler):
         self.attributes: dict[int, dict[str, Any]] = {}
         self.copied: dict[int, Any] = {}
         self.shared: list[Any] = []
+        self.originals: list[Any] = []
 
     def reducer_override(self, obj: Any) -> Any:
         if obj is ContainerUnpickler:
@@ -116,6 +120,7 @@ class _Pickler(pickle.Pickler):
                     if _has_own_pickling(kind):
                         self.attributes[id(obj)] = dict(getattr(obj, "__dict__", {}))
                     return reduced
+        self.originals.append(obj)
         self.shared.append(copy_containers(obj, {}))
         return ContainerUnpickler, (len(self.shared) - 1,)
 
@@ -184,6 +189,7 @@ def plan_renewal(
         return partial(_renew, decode, [])
     if objects := _collect_objects(edited):
         classes |= _find_parts(objects, classes, is_pickled=is_pickled)
+        now = take_snapshot(call, classes)  # such a part may also be an argument, which links it to its owner
     values = dict(_list(call))
     groups = [{key: values[key] for key in keys} for keys in _group_by_objects(now) if keys & edited.keys()]
     return partial(_renew, decode, [(set(group), ArgumentSnapshot(group, classes)) for group in groups])
@@ -223,7 +229,7 @@ def _find_parts(objects: Objects, classes: set[type], *, is_pickled: bool) -> se
     Without pickle the application may rely on their identity, so only a collection that is bound to its owner counts.
     """
     by_class: dict[type, list[Any]] = {}
-    for part in ArgumentSnapshot(list(objects.values()), classes).shared:
+    for part in ArgumentSnapshot(list(objects.values()), classes).originals:
         if not isinstance(part, _IMMUTABLE) and (is_pickled or hasattr(type(part), "_sa_adapter")):
             by_class.setdefault(type(part), []).append(part)
     found: set[type] = set()

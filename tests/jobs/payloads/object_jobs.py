@@ -6,7 +6,15 @@ from functools import cached_property
 from celery.signals import task_prerun
 from kombu.utils.json import register_type
 from sqlalchemy import ForeignKey, text
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, make_transient_to_detached, mapped_column, relationship
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    Session,
+    attribute_keyed_dict,
+    make_transient_to_detached,
+    mapped_column,
+    relationship,
+)
 from tenacity import wait_none
 
 from harness import Job, JobTask, Policy
@@ -34,6 +42,19 @@ class Label(Model):
     __tablename__ = "labels"
     id: Mapped[int] = mapped_column(primary_key=True)
     parcel_id: Mapped[int] = mapped_column(ForeignKey("parcels.id"))
+
+
+class Crate(Model):
+    __tablename__ = "crates"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    tenant: Mapped[str | None]
+    seals: Mapped[dict[str, "Seal"]] = relationship(collection_class=attribute_keyed_dict("name"), backref="crate")
+
+
+class Seal(Model):
+    __tablename__ = "seals"
+    name: Mapped[str] = mapped_column(primary_key=True)
+    crate_id: Mapped[int] = mapped_column(ForeignKey("crates.id"))
 
 
 class Tally:
@@ -251,6 +272,27 @@ def define(shop):
         deadlock_once(session, job)
         parcel.labels.append(Label())
 
+    class PassesLabels(ReadsLabels):
+        def before_start(self, task_id, args, kwargs):
+            super().before_start(task_id, args, kwargs)
+            kwargs["labels"] = args[0].labels
+
+    def label_through_argument(session: Session, job: Job, parcel, labels=None):
+        session.add(parcel)
+        labels.append(Label())
+        deadlock_once(session, job)
+
+    class ClaimsCrate(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            with shop.sessions() as session:
+                session.add(args[0])
+                assert args[0].seals
+            args[0].tenant = "acme"
+
+    def store(session: Session, job: Job, crate):
+        session.merge(crate)
+        deadlock_once(session, job)
+
     class KeepsRowAttached(JobTask):
         def before_start(self, task_id, args, kwargs):
             self.request.reader = shop.sessions()
@@ -306,6 +348,8 @@ def define(shop):
     job(print_labels, base=AddsLabels)
     job(pay, base=Edits)
     job(label, base=ReadsLabels)
+    job(label_through_argument, base=PassesLabels)
+    job(store, base=ClaimsCrate)
     job(count_labels, base=KeepsRowAttached, policy=Policy(wait=wait_none(), reason="the test cannot wait"))
     job(place, base=ReadsRow)
     job(ship, defer_commits=True)
@@ -322,7 +366,13 @@ def load_parcel(key):
     return parcel
 
 
+def load_crate(key):
+    make_transient_to_detached(crate := Crate(id=key))
+    return crate
+
+
 def register():
+    register_type(Crate, "crate", lambda crate: crate.id, load_crate)
     register_type(Parcel, "parcel", lambda parcel: parcel.id, load_parcel)
     register_type(Document, "document", lambda _: "", lambda _: Document())
     register_type(Currency, "currency", lambda _: "EUR", lambda _: EURO)

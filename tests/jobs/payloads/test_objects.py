@@ -1,29 +1,34 @@
 """An application's own objects in arguments and results, sent with pickle or a type that is registered with kombu."""
 
+from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
 from celery import chord, group
 from kombu.utils import json
 from pydantic import BaseModel, model_validator
-from sqlalchemy import ForeignKey, event
+from sqlalchemy import Column, ForeignKey, MetaData, Table, event
 from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import DeclarativeBase, Mapped, make_transient_to_detached, mapped_column, relationship
+from sqlalchemy.schema import CreateSchema
 
 from harness.core.snapshots import plan_renewal, take_snapshot
 from tests.jobs.payloads.object_jobs import (
     EURO,
     Basket,
     Counted,
+    Crate,
     Document,
     Mailer,
     MailerSettings,
     Model,
     Parcel,
     ReducedMailer,
+    Seal,
     SlottedMailer,
     Watched,
     define,
+    load_crate,
     load_parcel,
     register,
 )
@@ -161,6 +166,24 @@ def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_loaded(sho
     assert shop.state.sql("SELECT count(*) FROM labels WHERE parcel_id = :key", key=key) == [(1,)]
 
 
+@pytest.mark.parametrize(("serializer", "key"), [("json", 3), ("pickle", 4)])
+def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_passed(shop, registered, serializer, key):
+    Model.metadata.create_all(shop.state.engine)
+    shop.state.sql("INSERT INTO parcels VALUES (:key)", key=key)
+    run_to_completion(shop, shop.label_through_argument, load_parcel(key), serializer=serializer)
+    assert shop.state.sql("SELECT count(*) FROM labels WHERE parcel_id = :key", key=key) == [(1,)]
+
+
+@pytest.mark.parametrize(("serializer", "key"), [("json", 1), ("pickle", 2)])
+def test_immediate_retry_can_merge_a_row_with_a_keyed_relationship(shop, registered, serializer, key):
+    Model.metadata.create_all(shop.state.engine)
+    with shop.sessions.begin() as session:
+        session.add(Crate(id=key, seals={serializer: Seal(name=serializer)}))
+    run_to_completion(shop, shop.store, load_crate(key), serializer=serializer)
+    joined = "SELECT tenant, name FROM crates JOIN seals ON crate_id = id WHERE id = :key"
+    assert shop.state.sql(joined, key=key) == [("acme", serializer)]
+
+
 def count_labels_after_a_deadlock(shop):
     Model.metadata.create_all(shop.state.engine)
     make_transient_to_detached(parcel := Parcel(id=100, labels=[]))
@@ -279,6 +302,47 @@ def test_relationship_in_the_arguments_runs_no_listener_again(shop):
 
     order = Order(lines=[Line(), Line(), Line()])
     assert (count.apply(args=[order.lines]).get(), order.total) == (3, 30)
+
+
+@pytest.mark.parametrize("is_many_to_many", [False, True])
+def test_validator_that_pops_from_a_relationship_unlinks_no_row(shop, registered, is_many_to_many):
+    class Model(DeclarativeBase):
+        metadata = MetaData(schema=f"blog_{uuid4().hex}")
+
+    class Tag(Model):
+        __tablename__ = "tag"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        post_id: Mapped[int | None] = mapped_column(ForeignKey("post.id"))
+
+    links = Table("link", Model.metadata, Column("post", ForeignKey("post.id")), Column("tag", ForeignKey("tag.id")))
+
+    class Post(Model):
+        __tablename__ = "post"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        tags: Mapped[list[Tag]] = relationship(secondary=links if is_many_to_many else None, backref="post")
+
+    class Entry(BaseModel):
+        tags: Any
+
+        @model_validator(mode="before")
+        @classmethod
+        def drop_last(cls, data):
+            data["tags"].pop()
+            return data
+
+    @shop.harness.job(name=uuid4().hex, shared=False)
+    def index(entry: Entry): ...
+
+    json.register_type(Tag, "tag", lambda tag: tag.id, int)
+    with shop.sessions() as session:  # rolled back, because the worker lacks this job
+        session.execute(CreateSchema(Model.metadata.schema))
+        Model.metadata.create_all(session.connection())
+        session.add(post := Post(tags=[Tag() for _ in range(5)]))
+        session.flush()
+        shop.harness.enqueue(session, index, {"tags": post.tags})
+        session.flush()
+        session.expire_all()
+        assert len(post.tags) == 5
 
 
 def test_error_of_a_function_with_the_name_of_the_job_does_not_blame_the_session(shop):
