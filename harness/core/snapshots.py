@@ -167,7 +167,7 @@ def _list_slots(kind: type) -> list[MemberDescriptorType]:
 def plan_renewal(
     call: Call, before_hooks: CallSnapshot | None, decode: Callable[[], Call], *, is_pickled: bool = False
 ) -> Callable[[Call], Call] | None:
-    """Return a function that renews the objects in a copy of `call`, or None if the message has none.
+    """Return a function that renews the objects in a copy of `call`, or None if there are none to renew.
 
     Args:
         call: The arguments, after the hooks and before the first attempt.
@@ -189,7 +189,9 @@ def plan_renewal(
         return partial(_renew, decode, [])
     if objects := _collect_objects(edited):
         classes |= _find_parts(objects, classes, is_pickled=is_pickled)
-        now = take_snapshot(call, classes)  # such a part may also be an argument, which links it to its owner
+        if not is_pickled and any(map(_is_relationship, _list_shared_parts(objects, classes))):
+            return None  # it cannot be pickled, and any other copy would not be bound to the copy of its owner
+        now = take_snapshot(call, classes)  # a part may also be an argument, which links it to its owner
     values = dict(_list(call))
     groups = [{key: values[key] for key in keys} for keys in _group_by_objects(now) if keys & edited.keys()]
     return partial(_renew, decode, [(set(group), ArgumentSnapshot(group, classes)) for group in groups])
@@ -229,8 +231,8 @@ def _find_parts(objects: Objects, classes: set[type], *, is_pickled: bool) -> se
     Without pickle the application may rely on their identity, so only a collection that is bound to its owner counts.
     """
     by_class: dict[type, list[Any]] = {}
-    for part in ArgumentSnapshot(list(objects.values()), classes).originals:
-        if not isinstance(part, _IMMUTABLE) and (is_pickled or hasattr(type(part), "_sa_adapter")):
+    for part in _list_shared_parts(objects, classes):
+        if is_pickled or _is_relationship(part):
             by_class.setdefault(type(part), []).append(part)
     found: set[type] = set()
     for parts in by_class.values():
@@ -238,6 +240,16 @@ def _find_parts(objects: Objects, classes: set[type], *, is_pickled: bool) -> se
             _Trial(BytesIO(), pickle.HIGHEST_PROTOCOL).dump(parts)  # a client with a lock or a connection stays shared
             found.update(map(type, ArgumentSnapshot(parts).objects.values()))
     return found
+
+
+def _list_shared_parts(objects: Objects, classes: set[type]) -> list[Any]:
+    """Return the mutable parts of `objects` that are not instances of `classes`."""
+    parts = ArgumentSnapshot(list(objects.values()), classes).originals
+    return [each for each in parts if not isinstance(each, _IMMUTABLE)]
+
+
+def _is_relationship(value: object) -> bool:
+    return hasattr(type(value), "_sa_adapter")
 
 
 def _collect_objects(snapshot: CallSnapshot) -> dict[int, Any]:

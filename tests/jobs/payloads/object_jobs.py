@@ -11,6 +11,7 @@ from sqlalchemy.orm import (
     Mapped,
     Session,
     attribute_keyed_dict,
+    keyfunc_mapping,
     make_transient_to_detached,
     mapped_column,
     relationship,
@@ -49,6 +50,13 @@ class Crate(Model):
     id: Mapped[int] = mapped_column(primary_key=True)
     tenant: Mapped[str | None]
     seals: Mapped[dict[str, "Seal"]] = relationship(collection_class=attribute_keyed_dict("name"), backref="crate")
+
+
+class Pallet(Model):
+    __table__ = Crate.__table__
+    seals: Mapped[dict[str, "Seal"]] = relationship(
+        collection_class=keyfunc_mapping(lambda seal: seal.name), overlaps="crate,seals"
+    )
 
 
 class Seal(Model):
@@ -349,7 +357,7 @@ def define(shop):
     job(pay, base=Edits)
     job(label, base=ReadsLabels)
     job(label_through_argument, base=PassesLabels)
-    job(store, base=ClaimsCrate)
+    job(store, base=ClaimsCrate, retry=())
     job(count_labels, base=KeepsRowAttached, policy=Policy(wait=wait_none(), reason="the test cannot wait"))
     job(place, base=ReadsRow)
     job(ship, defer_commits=True)
@@ -366,12 +374,13 @@ def load_parcel(key):
     return parcel
 
 
-def load_crate(key):
-    make_transient_to_detached(crate := Crate(id=key))
+def load_crate(key, kind=Crate):
+    make_transient_to_detached(crate := kind(id=key))
     return crate
 
 
 def register():
+    register_type(Pallet, "pallet", lambda pallet: pallet.id, lambda key: load_crate(key, Pallet))
     register_type(Crate, "crate", lambda crate: crate.id, load_crate)
     register_type(Parcel, "parcel", lambda parcel: parcel.id, load_parcel)
     register_type(Document, "document", lambda _: "", lambda _: Document())

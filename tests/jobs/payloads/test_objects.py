@@ -22,6 +22,7 @@ from tests.jobs.payloads.object_jobs import (
     Mailer,
     MailerSettings,
     Model,
+    Pallet,
     Parcel,
     ReducedMailer,
     Seal,
@@ -174,14 +175,22 @@ def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_passed(sho
     assert shop.state.sql("SELECT count(*) FROM labels WHERE parcel_id = :key", key=key) == [(1,)]
 
 
-@pytest.mark.parametrize(("serializer", "key"), [("json", 1), ("pickle", 2)])
-def test_immediate_retry_can_merge_a_row_with_a_keyed_relationship(shop, registered, serializer, key):
+@pytest.mark.parametrize(
+    ("serializer", "kind", "key"),
+    [
+        ("json", Crate, 1),
+        ("pickle", Crate, 2),
+        ("json", Pallet, 3),
+        pytest.param("pickle", Pallet, 4, marks=pytest.mark.xfail(strict=True, reason="Its key function is a lambda.")),
+    ],
+)
+def test_immediate_retry_can_merge_a_row_with_a_keyed_relationship(shop, registered, serializer, kind, key):
     Model.metadata.create_all(shop.state.engine)
     with shop.sessions.begin() as session:
-        session.add(Crate(id=key, seals={serializer: Seal(name=serializer)}))
-    run_to_completion(shop, shop.store, load_crate(key), serializer=serializer)
+        session.add(Crate(id=key, seals={str(key): Seal(name=str(key))}))
+    run_to_completion(shop, shop.store, load_crate(key, kind), serializer=serializer)
     joined = "SELECT tenant, name FROM crates JOIN seals ON crate_id = id WHERE id = :key"
-    assert shop.state.sql(joined, key=key) == [("acme", serializer)]
+    assert shop.state.sql(joined, key=key) == [("acme", str(key))]
 
 
 def count_labels_after_a_deadlock(shop):
