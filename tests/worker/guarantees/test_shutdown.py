@@ -1,4 +1,4 @@
-"""Shutdown while a pool process has been sent a job but has not accepted it."""
+"""Shutdown while a job is on its way to a pool process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 
 from tests.rigs.queues import messages
-from tests.rigs.workers import State, Worker, until
+from tests.rigs.workers import State, Worker, client, until
 
 
 def given(start_worker: Callable[..., Worker], sender: Celery, job: str, task: str, **kwargs: object) -> Worker:
@@ -76,3 +76,23 @@ def test_cold_shutdown_ends_a_process_that_has_half_a_job(
     until(lambda: not worker.alive, 60, "the worker exits")
     start_worker()
     assert until(lambda: state.letter("large"), 60).reason == "invalid_payload"
+
+
+class InterruptedWorker(Worker):
+    app = "tests.worker.guarantees.interrupted_app"
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(strict=False, reason="Celery's signal handler uses the connection that it has interrupted")
+@pytest.mark.parametrize("call", ["read", "write"])
+def test_cold_shutdown_in_the_middle_of_a_frame_ends_the_worker(rabbitmq_url, database, tmp_path, call):
+    worker = InterruptedWorker(rabbitmq_url, database, tmp_path / "worker.log", environment={"INTERRUPTED_CALL": call})
+    try:
+        worker.launch()
+        worker.wait_for_log(" ready.")
+        with client(rabbitmq_url) as sender:
+            sender.send_task("credit")
+        worker.wait_for_log("Hitting Ctrl+C again" if celery.VERSION >= (5, 5) else "Cold shutdown")
+        until(lambda: not worker.alive, 20, "the worker exits")
+    finally:
+        worker.end()
