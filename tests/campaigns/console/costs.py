@@ -74,11 +74,14 @@ def _explained(url: str) -> Iterator[list[dict[str, Any]]]:
     explain_all(url)
     for setting in ("log_buffers = on", "log_nested_statements = off"):
         run_sql(url, f"{alter} SET auto_explain.{setting}")
+    # Parallel workers read ahead of a LIMIT for as long as the scheduler lets them. The leader runs the same plan.
+    run_sql(url, f"{alter} SET max_parallel_workers = 0")
     try:
         with plans() as found:
             yield found
     finally:
-        run_sql(url, f"{alter} RESET session_preload_libraries")
+        for setting in ("session_preload_libraries", "max_parallel_workers"):
+            run_sql(url, f"{alter} RESET {setting}")
 
 
 def _pay() -> None: ...

@@ -113,6 +113,8 @@ def fill(place: Place, letters: int, waiting: int = 0) -> None:
         last = min(first + step - 1, letters)
         place.run(FILL, first=first, last=last, all=letters, groups=GROUPS)
         count_causes(place.database, place.store, SERVICE)
+        # A step stands for hours, in which autovacuum would have run. Otherwise the bloat depends on the fill's speed.
+        run_sql(place.url, "VACUUM core.causes, core.cause_tenants")
         report(f"{last:,} dead letters written")
     for first in range(1, waiting + 1, step):
         place.run(WAITING, first=first, last=(last := min(first + step - 1, waiting)))
