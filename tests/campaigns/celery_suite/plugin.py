@@ -15,12 +15,11 @@ from typing import Any
 
 import psycopg2
 import pytest
-from celery import Task
+from celery import Celery, Task
 from celery.contrib.testing import app as testing
 from celery.worker import state
 
 from harness import Harness, JobTask, Policy, backoff
-from harness.core.errors import HarnessError
 
 SECONDS = float(os.environ["SUITE_SECONDS"])
 #: This test starts twenty workers, and each takes seconds to stop.
@@ -40,13 +39,14 @@ class EveryTask(JobTask):
     retry = ()  # type: ignore[assignment]  # an error of a plain task is final at once
 
     @classmethod
-    def _configure(cls, rebased: bool) -> None:
-        try:
-            super()._configure(rebased)
-        except HarnessError:
-            cls.is_job = False
+    def bind(cls, app: Celery) -> Celery:
+        with app._finalize_mutex:  # as during finalization, an invalid job stays registered and stores its error
+            super().bind(app)
+        if cls.refusal is not None:
+            cls.is_job, cls.refusal = False, None
             for name in ("Strategy", "Request", "acks_late", "throws", "max_retries"):
                 setattr(cls, name, getattr(Task, name))
+        return app
 
 
 def pytest_configure() -> None:
