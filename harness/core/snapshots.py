@@ -4,6 +4,7 @@
 message again renews those, but drops what a hook has changed. So an argument that a hook has changed is copied.
 """
 
+import logging
 import pickle
 from collections.abc import Callable, Container, Mapping
 from contextlib import ExitStack, suppress
@@ -187,11 +188,18 @@ def plan_renewal(
     edited = {key: each for key, each in now.items() if key not in before_hooks or not each.is_same(before_hooks[key])}
     if not edited:
         return partial(_renew, decode, [])
+    has_rows = any(map(_is_mapped, decoded.values()))
     if objects := _collect_objects(edited):
-        classes |= _find_parts(objects, classes, is_pickled=is_pickled)
-        if not is_pickled and any(map(_is_relationship, _list_shared_parts(objects, classes))):
-            return None  # it cannot be pickled, and any other copy would not be bound to the copy of its owner
+        classes |= _find_parts(objects, classes, is_pickled=is_pickled, has_rows=has_rows)
         now = take_snapshot(call, classes)  # a part may also be an argument, which links it to its owner
+    # A shared ORM object may refer to the original of a copy, and a session accepts only one of the two.
+    shared = _list_shared_parts(objects, classes)
+    if has_rows and not is_pickled:
+        shared += [part for argument in now.values() for part in argument.originals]
+    if any(map(_is_mapped, shared)):
+        return partial(_renew_without_edits, decode) if is_pickled else _keep_objects
+    if not is_pickled and any(argument.is_attached for argument in now.values()):
+        return _keep_objects
     values = dict(_list(call))
     groups = [{key: values[key] for key in keys} for keys in _group_by_objects(now) if keys & edited.keys()]
     return partial(_renew, decode, [(set(group), ArgumentSnapshot(group, classes)) for group in groups])
@@ -225,14 +233,15 @@ def _group_by_objects(snapshot: CallSnapshot) -> list[set[int | str]]:
     return list({id(group): group for group in groups.values()}.values())
 
 
-def _find_parts(objects: Objects, classes: set[type], *, is_pickled: bool) -> set[type]:
+def _find_parts(objects: Objects, classes: set[type], *, is_pickled: bool, has_rows: bool) -> set[type]:
     """Return the classes of what a hook has loaded into the decoded objects, such as an ORM relationship.
 
-    Without pickle the application may rely on their identity, so only a collection that is bound to its owner counts.
+    Without pickle the application may rely on their identity, so only a collection that is bound to its owner counts,
+    and an ORM object if the message has one too (`has_rows`).
     """
     by_class: dict[type, list[Any]] = {}
     for part in _list_shared_parts(objects, classes):
-        if is_pickled or _is_relationship(part):
+        if is_pickled or _is_relationship(part) or (has_rows and _is_mapped(part)):
             by_class.setdefault(type(part), []).append(part)
     found: set[type] = set()
     for parts in by_class.values():
@@ -252,8 +261,31 @@ def _is_relationship(value: object) -> bool:
     return hasattr(type(value), "_sa_adapter")
 
 
+def _is_mapped(value: object) -> bool:
+    """Return whether `value` is an instance of a SQLAlchemy model, or one of its relationships."""
+    return hasattr(type(value), "_sa_class_manager") or _is_relationship(value)
+
+
 def _collect_objects(snapshot: CallSnapshot) -> dict[int, Any]:
     return {key: value for argument in snapshot.values() for key, value in argument.objects.items()}
+
+
+def _keep_objects(kept: Call) -> Call:
+    _warn_of_orm_objects("as the failed run has left them")
+    return kept
+
+
+def _renew_without_edits(decode: Callable[[], Call], kept: Call) -> Call:
+    _warn_of_orm_objects("as they were sent, without the hook's changes")
+    return _renew(decode, [], kept)
+
+
+def _warn_of_orm_objects(state: str) -> None:
+    logging.getLogger("harness").warning(
+        "A hook has loaded ORM objects that cannot be copied, so the immediate retry gets the objects in its arguments "
+        "%s. Pass an ID instead, and load the object in the handler.",
+        state,
+    )
 
 
 def _renew(decode: Callable[[], Call], edited: list[tuple[set[int | str], ArgumentSnapshot]], kept: Call) -> Call:

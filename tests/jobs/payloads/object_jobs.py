@@ -2,10 +2,11 @@
 
 import threading
 from functools import cached_property
+from operator import attrgetter
 
 from celery.signals import task_prerun
 from kombu.utils.json import register_type
-from sqlalchemy import ForeignKey, text
+from sqlalchemy import ForeignKey, select, text
 from sqlalchemy.orm import (
     DeclarativeBase,
     Mapped,
@@ -14,6 +15,7 @@ from sqlalchemy.orm import (
     keyfunc_mapping,
     make_transient_to_detached,
     mapped_column,
+    reconstructor,
     relationship,
 )
 from tenacity import wait_none
@@ -63,6 +65,33 @@ class Seal(Model):
     __tablename__ = "seals"
     name: Mapped[str] = mapped_column(primary_key=True)
     crate_id: Mapped[int] = mapped_column(ForeignKey("crates.id"))
+
+
+class Depot(Model):
+    __tablename__ = "depots"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    vans: Mapped[list["Van"]] = relationship(back_populates="depot")
+
+
+class Van(Model):
+    __tablename__ = "vans"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    depot_id: Mapped[int] = mapped_column(ForeignKey("depots.id"))
+    depot: Mapped[Depot] = relationship(back_populates="vans")
+    stops: Mapped[list["Stop"]] = relationship(back_populates="van")
+
+
+class Stop(Model):
+    """Once loaded, it cannot be pickled."""
+
+    __tablename__ = "stops"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    van_id: Mapped[int] = mapped_column(ForeignKey("vans.id"))
+    van: Mapped[Van] = relationship(back_populates="stops")
+
+    @reconstructor
+    def add_lock(self):
+        self.lock = threading.Lock()
 
 
 class Tally:
@@ -301,6 +330,29 @@ def define(shop):
         session.merge(crate)
         deadlock_once(session, job)
 
+    class ReadsVan(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            van, related = args
+            with shop.sessions() as session:
+                session.add(van)
+                if related == "argument":
+                    kwargs["stop"] = session.scalars(select(Stop).filter_by(van_id=van.id)).one()
+                    assert kwargs["stop"].van is van
+                else:
+                    assert attrgetter(related)(van)
+
+    def add_stop(session: Session, job: Job, van, related, stop=None):
+        session.add_all(filter(None, (van, stop)))
+        assert van in van.depot.vans
+        deadlock_once(session, job)
+        van.stops.append(Stop())
+
+    def flush_stop(session: Session, job: Job, van, related):
+        session.add(van)
+        van.stops.append(Stop())
+        session.flush()
+        deadlock_once(session, job)
+
     class KeepsRowAttached(JobTask):
         def before_start(self, task_id, args, kwargs):
             self.request.reader = shop.sessions()
@@ -358,6 +410,8 @@ def define(shop):
     job(label, base=ReadsLabels)
     job(label_through_argument, base=PassesLabels)
     job(store, base=ClaimsCrate, retry=())
+    job(add_stop, base=ReadsVan, retry=())
+    job(flush_stop, base=ReadsVan, retry=())
     job(count_labels, base=KeepsRowAttached, policy=Policy(wait=wait_none(), reason="the test cannot wait"))
     job(place, base=ReadsRow)
     job(ship, defer_commits=True)
@@ -379,7 +433,13 @@ def load_crate(key, kind=Crate):
     return crate
 
 
+def load_van(key):
+    make_transient_to_detached(van := Van(id=key, depot_id=key))
+    return van
+
+
 def register():
+    register_type(Van, "van", lambda van: van.id, load_van)
     register_type(Pallet, "pallet", lambda pallet: pallet.id, lambda key: load_crate(key, Pallet))
     register_type(Crate, "crate", lambda crate: crate.id, load_crate)
     register_type(Parcel, "parcel", lambda parcel: parcel.id, load_parcel)

@@ -1,5 +1,6 @@
 """An application's own objects in arguments and results, sent with pickle or a type that is registered with kombu."""
 
+from itertools import product
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -27,10 +28,13 @@ from tests.jobs.payloads.object_jobs import (
     ReducedMailer,
     Seal,
     SlottedMailer,
+    Stop,
+    Van,
     Watched,
     define,
     load_crate,
     load_parcel,
+    load_van,
     register,
 )
 from tests.rigs.apps.shop import run
@@ -181,7 +185,7 @@ def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_passed(sho
         ("json", Crate, 1),
         ("pickle", Crate, 2),
         ("json", Pallet, 3),
-        pytest.param("pickle", Pallet, 4, marks=pytest.mark.xfail(strict=True, reason="Its key function is a lambda.")),
+        pytest.param("pickle", Pallet, 4, marks=pytest.mark.xfail(strict=True, reason="Its lambda cannot be pickled.")),
     ],
 )
 def test_immediate_retry_can_merge_a_row_with_a_keyed_relationship(shop, registered, serializer, kind, key):
@@ -191,6 +195,49 @@ def test_immediate_retry_can_merge_a_row_with_a_keyed_relationship(shop, registe
     run_to_completion(shop, shop.store, load_crate(key, kind), serializer=serializer)
     joined = "SELECT tenant, name FROM crates JOIN seals ON crate_id = id WHERE id = :key"
     assert shop.state.sql(joined, key=key) == [("acme", str(key))]
+
+
+def insert_van(shop):
+    Model.metadata.create_all(shop.state.engine)
+    [(key,)] = shop.state.sql("INSERT INTO depots DEFAULT VALUES RETURNING id")
+    shop.state.sql("INSERT INTO vans VALUES (:key, :key)", key=key)
+    shop.state.sql("INSERT INTO stops (van_id) VALUES (:key)", key=key)
+    return key
+
+
+@pytest.mark.parametrize(
+    ("serializer", "related"),
+    [
+        *product(["json", "pickle"], ["depot", "depot.vans", "stops"]),
+        ("json", "argument"),
+        pytest.param(
+            "pickle", "argument", marks=pytest.mark.xfail(strict=True, reason="The hook's row refers to the first van.")
+        ),
+    ],
+)
+def test_immediate_retry_writes_through_a_row_whose_relatives_a_hook_has_loaded(shop, registered, serializer, related):
+    key = insert_van(shop)
+    run_to_completion(shop, shop.add_stop, load_van(key), related, serializer=serializer)
+    assert shop.state.sql("SELECT count(*) FROM stops WHERE van_id = :key", key=key) == [(2,)]
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_immediate_retry_repeats_a_flushed_write_to_a_row_whose_parent_a_hook_has_loaded(shop, registered, serializer):
+    key = insert_van(shop)
+    run_to_completion(shop, shop.flush_stop, load_van(key), "depot.vans", serializer=serializer)
+    assert shop.state.sql("SELECT count(*) FROM stops WHERE van_id = :key", key=key) == [(2,)]
+
+
+@pytest.mark.parametrize(("is_pickled", "state"), [(True, "as they were sent"), (False, "as the failed run has left")])
+def test_immediate_retry_warns_of_rows_that_it_cannot_copy(caplog, is_pickled, state):
+    call = [van := Van(id=1)], {}
+    before = take_snapshot(call)
+    van.stops.append(stop := Stop())
+    stop.add_lock()
+    renew = plan_renewal(call, before, lambda: ([Van(id=1)], {}), is_pickled=is_pickled)
+    assert not caplog.text
+    assert renew(call)[0][0].stops == ([] if is_pickled else [stop])
+    assert state in caplog.text
 
 
 def count_labels_after_a_deadlock(shop):
