@@ -77,7 +77,8 @@ class History:
 def expect(history: History, job_id: str) -> set[str]:
     """Return the outcomes that the documentation allows for a job."""
     case, event = history.case, history.case.event
-    if case.send == "expired" and (case.has("on_expired") or event != "replay"):
+    # Only an operator can replay an expired job: the sweep leaves it for review.
+    if case.send == "expired" and (case.has("on_expired", "can_replay") or event != "replay"):
         return {"dropped" if case.has("on_expired") else "expired"}
     was_killed = bool(history.list_runs(id=job_id, how="killed"))
     if case.level == "tracked":
