@@ -188,18 +188,13 @@ def plan_renewal(
     edited = {key: each for key, each in now.items() if key not in before_hooks or not each.is_same(before_hooks[key])}
     if not edited:
         return partial(_renew, decode, [])
-    has_rows = any(map(_is_mapped, decoded.values()))
-    if objects := _collect_objects(edited):
-        classes |= _find_parts(objects, classes, is_pickled=is_pickled, has_rows=has_rows)
-        now = take_snapshot(call, classes)  # a part may also be an argument, which links it to its owner
-    # A shared ORM object may refer to the original of a copy, and a session accepts only one of the two.
-    shared = _list_shared_parts(objects, classes)
-    if has_rows and not is_pickled:
-        shared += [part for argument in now.values() for part in argument.originals]
-    if any(map(_is_mapped, shared)):
-        return partial(_renew_without_edits, decode) if is_pickled else _keep_objects
-    if not is_pickled and any(argument.is_attached for argument in now.values()):
+    if not is_pickled and _has_touched_rows(decoded, edited):
         return _keep_objects
+    if is_pickled and (objects := _collect_objects(edited)):
+        classes |= _find_parts(objects, classes)
+        if any(map(_is_mapped, _list_shared_parts(objects, classes))):
+            return partial(_renew_without_edits, decode)  # it would still belong to the original of its copied owner
+        now = take_snapshot(call, classes)  # a part may also be an argument, which links it to its owner
     values = dict(_list(call))
     groups = [{key: values[key] for key in keys} for keys in _group_by_objects(now) if keys & edited.keys()]
     return partial(_renew, decode, [(set(group), ArgumentSnapshot(group, classes)) for group in groups])
@@ -221,6 +216,16 @@ def _is_irreplaceable(before: CallSnapshot, now: CallSnapshot) -> bool:
     )
 
 
+def _has_touched_rows(decoded: Objects, edited: CallSnapshot) -> bool:
+    """Return whether a hook has changed a decoded ORM object, or may have linked a decoded object to one.
+
+    The hook may hold a related row for the handler, and only the originals of both can join one session.
+    """
+    has_rows = any(map(_is_mapped, decoded.values()))
+    arguments = (each for each in edited.values() if each.objects or has_rows)
+    return any(_is_mapped(part) for each in arguments for part in (*each.objects.values(), *each.originals))
+
+
 def _group_by_objects(snapshot: CallSnapshot) -> list[set[int | str]]:
     """Group the arguments that have objects in common, which they keep only if they are copied together."""
     groups: dict[int | str, set[int | str]] = {}
@@ -233,16 +238,11 @@ def _group_by_objects(snapshot: CallSnapshot) -> list[set[int | str]]:
     return list({id(group): group for group in groups.values()}.values())
 
 
-def _find_parts(objects: Objects, classes: set[type], *, is_pickled: bool, has_rows: bool) -> set[type]:
-    """Return the classes of what a hook has loaded into the decoded objects, such as an ORM relationship.
-
-    Without pickle the application may rely on their identity, so only a collection that is bound to its owner counts,
-    and an ORM object if the message has one too (`has_rows`).
-    """
+def _find_parts(objects: Objects, classes: set[type]) -> set[type]:
+    """Return the classes of what a hook has loaded into the unpickled objects, such as an ORM relationship."""
     by_class: dict[type, list[Any]] = {}
     for part in _list_shared_parts(objects, classes):
-        if is_pickled or _is_relationship(part) or (has_rows and _is_mapped(part)):
-            by_class.setdefault(type(part), []).append(part)
+        by_class.setdefault(type(part), []).append(part)
     found: set[type] = set()
     for parts in by_class.values():
         with suppress(Exception):
@@ -257,13 +257,9 @@ def _list_shared_parts(objects: Objects, classes: set[type]) -> list[Any]:
     return [each for each in parts if not isinstance(each, _IMMUTABLE)]
 
 
-def _is_relationship(value: object) -> bool:
-    return hasattr(type(value), "_sa_adapter")
-
-
 def _is_mapped(value: object) -> bool:
     """Return whether `value` is an instance of a SQLAlchemy model, or one of its relationships."""
-    return hasattr(type(value), "_sa_class_manager") or _is_relationship(value)
+    return hasattr(type(value), "_sa_class_manager") or hasattr(type(value), "_sa_adapter")
 
 
 def _collect_objects(snapshot: CallSnapshot) -> dict[int, Any]:
@@ -282,8 +278,8 @@ def _renew_without_edits(decode: Callable[[], Call], kept: Call) -> Call:
 
 def _warn_of_orm_objects(state: str) -> None:
     logging.getLogger("harness").warning(
-        "A hook has loaded ORM objects that cannot be copied, so the immediate retry gets the objects in its arguments "
-        "%s. Pass an ID instead, and load the object in the handler.",
+        "A hook has loaded or changed ORM objects that cannot be copied safely, so the immediate retry gets the "
+        "objects in its arguments %s. Pass an ID instead, and load the object in the handler.",
         state,
     )
 

@@ -4,6 +4,7 @@ import threading
 from functools import cached_property
 from operator import attrgetter
 
+from celery import current_task
 from celery.signals import task_prerun
 from kombu.utils.json import register_type
 from sqlalchemy import ForeignKey, select, text
@@ -353,6 +354,19 @@ def define(shop):
         session.flush()
         deadlock_once(session, job)
 
+    class HoldsRow(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            van, related = args
+            with shop.sessions() as session:
+                session.add(van)
+                self.request.row = getattr(van, related) if related else van
+
+    def add_stop_through_request(session: Session, job: Job, van, related):
+        deadlock_once(session, job)
+        session.add(van)
+        row = current_task.request.row
+        (row.vans[0] if related else row).stops.append(Stop())
+
     class KeepsRowAttached(JobTask):
         def before_start(self, task_id, args, kwargs):
             self.request.reader = shop.sessions()
@@ -412,6 +426,7 @@ def define(shop):
     job(store, base=ClaimsCrate, retry=())
     job(add_stop, base=ReadsVan, retry=())
     job(flush_stop, base=ReadsVan, retry=())
+    job(add_stop_through_request, base=HoldsRow, retry=())
     job(count_labels, base=KeepsRowAttached, policy=Policy(wait=wait_none(), reason="the test cannot wait"))
     job(place, base=ReadsRow)
     job(ship, defer_commits=True)

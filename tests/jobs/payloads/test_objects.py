@@ -171,7 +171,13 @@ def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_loaded(sho
     assert shop.state.sql("SELECT count(*) FROM labels WHERE parcel_id = :key", key=key) == [(1,)]
 
 
-@pytest.mark.parametrize(("serializer", "key"), [("json", 3), ("pickle", 4)])
+@pytest.mark.parametrize(
+    ("serializer", "key"),
+    [
+        pytest.param("json", 3, marks=pytest.mark.xfail(strict=True, reason="The retry gets the failed run's row.")),
+        ("pickle", 4),
+    ],
+)
 def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_passed(shop, registered, serializer, key):
     Model.metadata.create_all(shop.state.engine)
     shop.state.sql("INSERT INTO parcels VALUES (:key)", key=key)
@@ -218,6 +224,16 @@ def insert_van(shop):
 def test_immediate_retry_writes_through_a_row_whose_relatives_a_hook_has_loaded(shop, registered, serializer, related):
     key = insert_van(shop)
     run_to_completion(shop, shop.add_stop, load_van(key), related, serializer=serializer)
+    assert shop.state.sql("SELECT count(*) FROM stops WHERE van_id = :key", key=key) == [(2,)]
+
+
+@pytest.mark.parametrize(
+    "related",
+    ["depot", pytest.param("", marks=pytest.mark.xfail(strict=True, reason="Nothing shows that the hook holds it."))],
+)
+def test_immediate_retry_writes_through_a_row_that_a_hook_holds(shop, registered, related):
+    key = insert_van(shop)
+    run_to_completion(shop, shop.add_stop_through_request, load_van(key), related, serializer="json")
     assert shop.state.sql("SELECT count(*) FROM stops WHERE van_id = :key", key=key) == [(2,)]
 
 
