@@ -16,6 +16,7 @@ from tests.campaigns.limits.plan import LEASE, RATE, SLOTS
 from tests.features.sources.running import Receiver
 from tests.rigs.queues import messages
 from tests.rigs.raw_messages import Raw, RawBroker
+from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
 
 pytestmark = pytest.mark.redis
@@ -204,6 +205,39 @@ def test_urgent_job_gets_the_next_slot_of_a_prioritized_limit(cluster, kind):
     cluster.wait_until_idle()
     _, urgent, *others = cluster.runs(key)
     assert (urgent.number, [(run.job_id,) for run in others]) == (22, backfill)
+
+
+@pytest.fixture
+def slow_admissions(cluster):
+    """Delay each return to the line, and pause an admission between its checks of the waiting and the woken jobs."""
+    url = cluster.state.engine.url.set(drivername="postgresql").render_as_string(hide_password=False)
+    [(original,)] = cluster.state.sql("SELECT pg_get_functiondef('core.take_limits'::regproc)")
+    run_sql(url, original.replace("_turns := 0;", "_turns := 0; PERFORM pg_sleep(random() * 0.06);"))
+    run_sql(
+        url,
+        """
+        CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN PERFORM pg_sleep(random() * 0.15); RETURN NEW; END';
+        CREATE TRIGGER pause BEFORE UPDATE ON core.inbox FOR EACH ROW
+            WHEN (OLD.relay_error IS NULL AND NEW.relay_error IS NOT NULL) EXECUTE FUNCTION pause()
+        """,
+    )
+    yield
+    run_sql(url, f"{original}; DROP FUNCTION pause CASCADE")
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(strict=False, reason="A job that returns to the line between the two checks is missed by both")
+@pytest.mark.usefixtures("slow_admissions")
+def test_job_that_was_woken_too_early_is_not_overtaken(cluster):
+    start_held(cluster, "render", "returning")
+    for _ in range(40):
+        cluster.app.send_task("render", kwargs={"key": "returning"})
+    until(lambda: cluster.count(WAITING) == 40, 120)
+    line = cluster.state.sql(f"SELECT job_id FROM {WAITING} ORDER BY created_at")
+    cluster.open_gate("returning")
+    cluster.wait_until_idle()
+    assert [(run.job_id,) for run in cluster.runs("returning")[1:]] == line
 
 
 def test_job_that_needs_two_busy_limits_is_overtaken_once(cluster):
