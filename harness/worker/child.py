@@ -393,7 +393,7 @@ class CurrentDelivery:
             args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit
         )
         if self._may_hold_objects:
-            from harness.core.snapshots import plan_renewal
+            from harness.core.renewal import plan_renewal
 
             decode = partial(decode_arguments, harness.app, delivery.arrival.message)
             is_pickled = delivery.arrival.message.content_type == _PICKLE

@@ -13,7 +13,8 @@ from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import DeclarativeBase, Mapped, make_transient_to_detached, mapped_column, relationship
 from sqlalchemy.schema import CreateSchema
 
-from harness.core.snapshots import plan_renewal, take_snapshot
+from harness.core.renewal import plan_renewal
+from harness.core.snapshots import take_snapshot
 from tests.jobs.payloads.object_jobs import (
     EURO,
     Basket,

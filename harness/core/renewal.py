@@ -1,0 +1,150 @@
+"""Give an immediate retry the objects that the first attempt found, whatever its handler has done to them since.
+
+`KeptArguments` copies only containers, so its copies share each object that a serializer has decoded. Decoding the
+message again renews those, but drops what a hook has changed. So an argument that a hook has changed is copied.
+"""
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from harness.core.edits import renew_objects
+from harness.core.snapshots import (
+    IMMUTABLE,
+    ArgumentSnapshot,
+    CallSnapshot,
+    Objects,
+    can_pickle,
+    list_arguments,
+    take_snapshot,
+)
+from harness.core.validation import Call
+
+
+def plan_renewal(
+    call: Call, before_hooks: CallSnapshot | None, decode: Callable[[], Call], *, is_pickled: bool = False
+) -> Callable[[Call], Call] | None:
+    """Return a function that renews the objects in a copy of `call`, or None if there are none to renew.
+
+    Args:
+        call: The arguments, after the hooks and before the first attempt.
+        before_hooks: The arguments as they were decoded, or None if the job has no hook that could edit them.
+        decode: Decodes the message again.
+        is_pickled: Whether the message is a pickle.
+    """
+    if before_hooks is None:
+        return partial(_renew, decode, [])
+    decoded = _collect_objects(before_hooks)
+    if not decoded and all(each.pickled for each in before_hooks.values()):
+        return None
+    classes = set(map(type, decoded.values()))
+    now = take_snapshot(call, classes)
+    if not is_pickled and _is_irreplaceable(before_hooks, now):
+        return None
+    edited = {key: each for key, each in now.items() if key not in before_hooks or not each.is_same(before_hooks[key])}
+    if not edited:
+        return partial(_renew, decode, [])
+    if not is_pickled and _has_touched_rows(decoded, edited):
+        return _keep_objects
+    if is_pickled and (objects := _collect_objects(edited)):
+        classes |= _find_parts(objects, classes)
+        if any(map(_is_mapped, _list_shared_parts(objects, classes))):
+            return partial(_renew_without_edits, decode)  # it would still belong to the original of its copied owner
+        now = take_snapshot(call, classes)  # a part may also be an argument, which links it to its owner
+    values = dict(list_arguments(call))
+    groups = [{key: values[key] for key in keys} for keys in _group_by_objects(now) if keys & edited.keys()]
+    return partial(_renew, decode, [(set(group), ArgumentSnapshot(group, classes)) for group in groups])
+
+
+def _is_irreplaceable(before: CallSnapshot, now: CallSnapshot) -> bool:
+    """Return whether neither a copy nor a newly decoded object would be what the hooks have left.
+
+    An ORM object may have joined or left a session, and a pickle may omit an attribute that a hook has set.
+    """
+    if any(argument.is_attached for argument in (*before.values(), *now.values())):
+        return True
+    earlier = {key: value for argument in before.values() for key, value in argument.attributes.items()}
+    return any(
+        key in earlier and earlier[key].get(name, earlier) is not value
+        for argument in now.values()
+        for key, attributes in argument.attributes.items()
+        for name, value in attributes.items()
+    )
+
+
+def _has_touched_rows(decoded: Objects, edited: CallSnapshot) -> bool:
+    """Return whether a hook has changed a decoded ORM object, or may have linked a decoded object to one.
+
+    The hook may hold a related row for the handler, and only the originals of both can join one session.
+    """
+    has_rows = any(map(_is_mapped, decoded.values()))
+    arguments = (each for each in edited.values() if each.objects or has_rows)
+    return any(_is_mapped(part) for each in arguments for part in (*each.objects.values(), *each.originals))
+
+
+def _group_by_objects(snapshot: CallSnapshot) -> list[set[int | str]]:
+    """Group the arguments that have objects in common, which they keep only if they are copied together."""
+    groups: dict[int | str, set[int | str]] = {}
+    holders: dict[int, int | str] = {}
+    for key, argument in snapshot.items():
+        groups[key] = {key}
+        linked = {holders.setdefault(each, key) for each in argument.objects}
+        group = {key}.union(*(groups[each] for each in linked))
+        groups |= dict.fromkeys(group, group)
+    return list({id(group): group for group in groups.values()}.values())
+
+
+def _find_parts(objects: Objects, classes: set[type]) -> set[type]:
+    """Return the classes of what a hook has loaded into the unpickled objects, such as an ORM relationship."""
+    by_class: dict[type, list[Any]] = {}
+    for part in _list_shared_parts(objects, classes):
+        by_class.setdefault(type(part), []).append(part)
+    found: set[type] = set()
+    for parts in by_class.values():
+        if can_pickle(parts):  # a client with a lock or a connection stays shared
+            found.update(map(type, ArgumentSnapshot(parts).objects.values()))
+    return found
+
+
+def _list_shared_parts(objects: Objects, classes: set[type]) -> list[Any]:
+    """Return the mutable parts of `objects` that are not instances of `classes`."""
+    parts = ArgumentSnapshot(list(objects.values()), classes).originals
+    return [each for each in parts if not isinstance(each, IMMUTABLE)]
+
+
+def _is_mapped(value: object) -> bool:
+    """Return whether `value` is an instance of a SQLAlchemy model, or one of its relationships."""
+    return hasattr(type(value), "_sa_class_manager") or hasattr(type(value), "_sa_adapter")
+
+
+def _collect_objects(snapshot: CallSnapshot) -> dict[int, Any]:
+    return {key: value for argument in snapshot.values() for key, value in argument.objects.items()}
+
+
+def _keep_objects(kept: Call) -> Call:
+    _warn_of_orm_objects("as the failed run has left them")
+    return kept
+
+
+def _renew_without_edits(decode: Callable[[], Call], kept: Call) -> Call:
+    _warn_of_orm_objects("as they were sent, without the hook's changes")
+    return _renew(decode, [], kept)
+
+
+def _warn_of_orm_objects(state: str) -> None:
+    logging.getLogger("harness").warning(
+        "A hook has loaded or changed ORM objects that cannot be copied safely, so the immediate retry gets the "
+        "objects in its arguments %s. Pass an ID instead, and load the object in the handler.",
+        state,
+    )
+
+
+def _renew(decode: Callable[[], Call], edited: list[tuple[set[int | str], ArgumentSnapshot]], kept: Call) -> Call:
+    decoded = decode()
+    values = dict(list_arguments(renew_objects(kept, decoded)))
+    # A decoder may return an existing instance, which the application compares by identity.
+    constants = _collect_objects(take_snapshot(decoded)) if edited else {}
+    for keys, snapshot in edited:
+        values |= snapshot.copy({key: value for key, value in list_arguments(kept) if key in keys}, constants)
+    return tuple(values[position] for position in range(len(kept[0]))), {name: values[name] for name in kept[1]}
