@@ -2,6 +2,9 @@
 
 `KeptArguments` copies only containers, so its copies share each object that a serializer has decoded. Decoding the
 message again renews those, but drops what a hook has changed. So an argument that a hook has changed is copied.
+
+A hook may also hold on to an argument, so one that the failed run has not changed stays. That does not apply to a
+pickle, whose objects are always new.
 """
 
 import logging
@@ -21,10 +24,17 @@ from harness.core.snapshots import (
 )
 from harness.core.validation import Call
 
+#: Takes a copy of the arguments' containers, and returns the arguments for an immediate retry.
+Renewal = Callable[[Call], Call]
+#: Arguments, by their positions or names.
+Values = dict[int | str, Any]
+#: The positions or names of some arguments, and a snapshot of their `Values`.
+Edited = tuple[set[int | str], ArgumentSnapshot]
+
 
 def plan_renewal(
     call: Call, before_hooks: CallSnapshot | None, decode: Callable[[], Call], *, is_pickled: bool = False
-) -> Callable[[Call], Call] | None:
+) -> Renewal | None:
     """Return a function that renews the objects in a copy of `call`, or None if there are none to renew.
 
     Args:
@@ -43,18 +53,43 @@ def plan_renewal(
     if not is_pickled and _is_irreplaceable(before_hooks, now):
         return None
     edited = {key: each for key, each in now.items() if key not in before_hooks or not each.is_same(before_hooks[key])}
-    if not edited:
-        return partial(_renew, decode, [])
-    if not is_pickled and _has_touched_rows(decoded, edited):
-        return _keep_objects
-    if is_pickled and (objects := _collect_objects(edited)):
+    values = dict(list_arguments(call))
+    if not is_pickled:
+        if _has_touched_rows(decoded, edited):
+            return _keep_objects
+        renew = partial(_renew, decode, _copy_edited(values, now, edited, classes))
+        return partial(_renew_changed, renew, values, before_hooks, now, classes)
+    if objects := _collect_objects(edited):
         classes |= _find_parts(objects, classes)
         if any(map(_is_mapped, _list_shared_parts(objects, classes))):
             return partial(_renew_without_edits, decode)  # it would still belong to the original of its copied owner
         now = take_snapshot(call, classes)  # a part may also be an argument, which links it to its owner
-    values = dict(list_arguments(call))
-    groups = [{key: values[key] for key in keys} for keys in _group_by_objects(now) if keys & edited.keys()]
-    return partial(_renew, decode, [(set(group), ArgumentSnapshot(group, classes)) for group in groups])
+    return partial(_renew, decode, _copy_edited(values, now, edited, classes))
+
+
+def show_to_hooks(renew: Renewal, call: Call, args: list[Any], kwargs: dict[str, Any]) -> Renewal:
+    """Wrap `renew` so that it also updates a request's `args` and `kwargs`, which Celery passes to the later hooks."""
+    shown = dict(list_arguments(call))
+
+    def renew_and_show(kept: Call) -> Call:
+        renewed = renew(kept)
+        copies = dict(list_arguments(kept))
+        held = dict(list_arguments((args, kwargs)))
+        for key, value in list_arguments(renewed):
+            if value is not copies[key] and held.get(key) is shown[key]:
+                holder: Any = args if isinstance(key, int) else kwargs
+                holder[key] = shown[key] = value
+        return renewed
+
+    return renew_and_show
+
+
+def _copy_edited(values: Values, now: CallSnapshot, edited: CallSnapshot, classes: set[type]) -> list[Edited]:
+    """Return a snapshot of each edited argument, together with those that share its objects."""
+    if not edited:
+        return []
+    groups = (keys for keys in _group_by_objects(now) if keys & edited.keys())
+    return [(keys, ArgumentSnapshot({key: values[key] for key in keys}, classes)) for keys in groups]
 
 
 def _is_irreplaceable(before: CallSnapshot, now: CallSnapshot) -> bool:
@@ -140,11 +175,38 @@ def _warn_of_orm_objects(state: str) -> None:
     )
 
 
-def _renew(decode: Callable[[], Call], edited: list[tuple[set[int | str], ArgumentSnapshot]], kept: Call) -> Call:
+def _renew_changed(
+    renew: Renewal, values: Values, before_hooks: CallSnapshot, found: CallSnapshot, classes: set[type], kept: Call
+) -> Call:
+    """Renew the arguments that a failed run may have changed, where `found` is how the first one found `values`."""
+
+    def is_unchanged(key: int | str) -> bool:
+        is_complete = key not in before_hooks or before_hooks[key].is_complete()
+        return is_complete and found[key].is_same(ArgumentSnapshot(values[key], classes))
+
+    changed = {key for keys in _group_by_objects(found) if not all(map(is_unchanged, keys)) for key in keys}
+    if not changed:
+        return kept
+    added = [part for each in found.values() for part in each.originals if not isinstance(part, IMMUTABLE)]
+    if ArgumentSnapshot(added).objects.keys() & _collect_objects({key: found[key] for key in changed}):
+        logging.getLogger("harness").warning(
+            "A hook has added an object that refers to an argument, so the immediate retry gets the objects in its "
+            "arguments as the failed run has left them. Create that object in the handler instead."
+        )
+        return kept
+    return _replace(kept, {key: value for key, value in list_arguments(renew(kept)) if key in changed})
+
+
+def _renew(decode: Callable[[], Call], edited: list[Edited], kept: Call) -> Call:
     decoded = decode()
     values = dict(list_arguments(renew_objects(kept, decoded)))
     # A decoder may return an existing instance, which the application compares by identity.
     constants = _collect_objects(take_snapshot(decoded)) if edited else {}
     for keys, snapshot in edited:
         values |= snapshot.copy({key: value for key, value in list_arguments(kept) if key in keys}, constants)
-    return tuple(values[position] for position in range(len(kept[0]))), {name: values[name] for name in kept[1]}
+    return _replace(kept, values)
+
+
+def _replace(call: Call, values: Values) -> Call:
+    args = tuple(values.get(position, value) for position, value in enumerate(call[0]))
+    return args, {name: values.get(name, value) for name, value in call[1].items()}

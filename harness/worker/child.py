@@ -43,7 +43,7 @@ from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import digest
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Expired, Outcome, Stale
 from harness.core.tracers import untraced
-from harness.core.validation import find_shape_error
+from harness.core.validation import Call, find_shape_error
 from harness.db.orphans import OwnTransaction
 from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor, may_be_turned_away, wait_if_early
@@ -393,11 +393,7 @@ class CurrentDelivery:
             args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit
         )
         if self._may_hold_objects:
-            from harness.core.renewal import plan_renewal
-
-            decode = partial(decode_arguments, harness.app, delivery.arrival.message)
-            is_pickled = delivery.arrival.message.content_type == _PICKLE
-            call.renew = plan_renewal((args, kwargs), self._before_hooks, decode, is_pickled=is_pickled)
+            call.renew = self._plan_renewal((args, kwargs))
         try:
             self.outcome = Executor(context, self._attempted or call).run()
         except Unrecorded as error:
@@ -409,6 +405,17 @@ class CurrentDelivery:
         if isinstance(self.outcome, Dead) and self.outcome.reason is Reason.crashed:
             self.error = None  # the error belongs to an earlier run, whose connection was lost
         harness.report(build_event(delivery.arrival, self.outcome, time.perf_counter() - started))
+
+    def _plan_renewal(self, call: Call) -> Callable[[Call], Call] | None:
+        from harness.core.renewal import plan_renewal, show_to_hooks
+
+        message = self.delivery.arrival.message
+        decode = partial(decode_arguments, self.harness.app, message)
+        is_pickled = message.content_type == _PICKLE
+        renew = plan_renewal(call, self._before_hooks, decode, is_pickled=is_pickled)
+        if renew is None or is_pickled:  # a copy of a pickle may lack what `before_start` has left for a later hook
+            return renew
+        return show_to_hooks(renew, call, self.request.get("args", []), self.request.get("kwargs", {}))
 
     def follow(self, request: Context | None = None) -> None:
         """Send the callbacks and store the result. Called once per delivery. `request` defaults to the task's."""

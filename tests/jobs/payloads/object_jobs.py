@@ -1,6 +1,7 @@
 """Jobs that edit the objects in their arguments and then meet a deadlock, and jobs that pass on an ORM row."""
 
 import threading
+from collections import Counter
 from functools import cached_property
 from operator import attrgetter
 
@@ -99,6 +100,11 @@ class Tally:
     count = 0
 
 
+class Packer:
+    def __init__(self, basket):
+        self.basket = basket
+
+
 class Basket:
     tenant = None
 
@@ -108,6 +114,10 @@ class Basket:
     @cached_property
     def tally(self):
         return Tally()
+
+    @cached_property
+    def packer(self):
+        return Packer(self)
 
 
 class Mailer:
@@ -192,10 +202,17 @@ def refund(): ...
 SERVICE = refund
 EURO = Currency()
 LOCK = threading.Lock()
+SAMPLES = Basket("tea")
+PRICES = {}
+
+
+def deadlock(session):
+    session.execute(text("DO $$ BEGIN RAISE 'deadlock detected' USING errcode = '40P01'; END $$"))
 
 
 def define(shop):
     seen = set()
+    runs = Counter()
 
     def job(function, name=None, **options):
         shop.harness.app.task(name=name or function.__name__, shared=False, **{"base": JobTask} | options)(function)
@@ -228,7 +245,7 @@ def define(shop):
     def deadlock_once(session, job):
         if job.id not in seen:
             seen.add(job.id)
-            session.execute(text("DO $$ BEGIN RAISE 'deadlock detected' USING errcode = '40P01'; END $$"))
+            deadlock(session)
 
     class ReadsBasket(JobTask):
         def before_start(self, task_id, args, kwargs):
@@ -248,6 +265,50 @@ def define(shop):
     def price(session: Session, job: Job, basket):
         deadlock_once(session, job)
         note(session, job.id, basket.currency is EURO)
+
+    class Reports(JobTask):
+        def on_success(self, retval, task_id, args, kwargs):
+            with shop.sessions.begin() as session:
+                baskets = args[0], kwargs["more"][0], self.request.args[0]
+                note(session, f"hook-{task_id}", [each.lines for each in baskets])
+
+    class EditsAndReports(Reports):
+        def before_start(self, task_id, args, kwargs):
+            args[0].tenant = "acme"
+
+    def invoice(session: Session, job: Job, basket, more):
+        runs[job.id] += 1
+        for each in basket, *more:
+            each.lines.append(runs[job.id])
+        if runs[job.id] < 3:
+            deadlock(session)
+
+    class AddsPacker(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            basket, where, _ = args
+            if where == "keyword":
+                kwargs["packer"] = Packer(basket)
+            elif where == "request":
+                self.request.packer = Packer(basket)
+            else:
+                assert basket.packer
+
+    def pack(session: Session, job: Job, basket, where, is_edited, packer=None):
+        if is_edited:
+            basket.tenant = "acme"
+        deadlock_once(session, job)
+        (packer or current_task.request.get("packer") or basket.packer).basket.lines.append("tea")
+        note(session, job.id, basket.lines)
+
+    class AddsConstants(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            args[0].samples = SAMPLES
+            args[0].prices = PRICES
+
+    def offer(session: Session, job: Job, basket, other, edited):
+        (basket if edited == "basket" else other).lines.append(1)
+        deadlock_once(session, job)
+        note(session, job.id, f"{basket.samples is SAMPLES} {basket.prices is PRICES} {basket.lines + other.lines}")
 
     def mail(session: Session, job: Job, basket, mailer):
         note(session, job.id, str(mailer.client))
@@ -414,6 +475,10 @@ def define(shop):
     job(convert, base=Edits)
     for function in fill, add_to_tally, price, mail:
         job(function, base=ReadsBasket)
+    job(invoice, base=Reports)
+    job(invoice, "invoice_edited", base=EditsAndReports)
+    job(pack, base=AddsPacker)
+    job(offer, base=AddsConstants)
     job(mail_basket, base=AddsMailer)
     job(count_pickles)
     job(look_up)

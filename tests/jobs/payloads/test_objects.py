@@ -164,6 +164,47 @@ def test_immediate_retry_keeps_a_constant_that_a_hook_has_put_in_a_registered_ty
     assert run_to_completion(shop, shop.price, Basket(), serializer="json") == ["True"]
 
 
+@pytest.mark.parametrize("name", ["invoice", "invoice_edited"])
+@pytest.mark.parametrize(
+    "serializer",
+    ["json", pytest.param("pickle", marks=pytest.mark.xfail(strict=True, reason="It gets those of the first run."))],
+)
+def test_later_hook_gets_the_objects_of_the_run_that_committed(shop, registered, serializer, name):
+    sent = getattr(shop, name).apply_async((Basket(),), {"more": [Basket()]}, serializer=serializer, ignore_result=True)
+    assert until(lambda: shop.notes(f"hook-{sent.id}"), 60) == ["[[3], [3], [3]]"]
+
+
+@pytest.mark.parametrize(
+    ("where", "is_edited"),
+    [
+        *product(["keyword", "property"], [False, True]),
+        ("request", False),
+        pytest.param("request", True, marks=pytest.mark.xfail(strict=True, reason="Nothing shows that a hook has it.")),
+    ],
+)
+def test_immediate_retry_writes_through_a_helper_that_a_hook_has_built(shop, registered, where, is_edited):
+    assert run_to_completion(shop, shop.pack, Basket(), where, is_edited, serializer="json") == ["['tea']"]
+
+
+def test_immediate_retry_warns_only_if_it_keeps_an_edited_object_for_a_helper(caplog):
+    call = [basket := Basket()], {}
+    before = take_snapshot(call)
+    call[1]["packer"] = basket.packer
+    renew = plan_renewal(call, before, lambda: ([Basket()], {}))
+    assert (renew(call)[0][0], caplog.text) == (basket, "")
+    basket.lines.append("tea")
+    assert renew(call)[0][0] is basket
+    assert "Create that object in the handler" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "edited",
+    ["other", pytest.param("basket", marks=pytest.mark.xfail(strict=True, reason="They look like its own parts."))],
+)
+def test_immediate_retry_keeps_the_constants_that_a_hook_has_attached(shop, registered, edited):
+    assert run_to_completion(shop, shop.offer, Basket(), Basket(), edited, serializer="json") == ["True True [1]"]
+
+
 @pytest.mark.parametrize(("serializer", "key"), [("json", 1), ("pickle", 2)])
 def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_loaded(shop, registered, serializer, key):
     Model.metadata.create_all(shop.state.engine)
@@ -228,10 +269,7 @@ def test_immediate_retry_writes_through_a_row_whose_relatives_a_hook_has_loaded(
     assert shop.state.sql("SELECT count(*) FROM stops WHERE van_id = :key", key=key) == [(2,)]
 
 
-@pytest.mark.parametrize(
-    "related",
-    ["depot", pytest.param("", marks=pytest.mark.xfail(strict=True, reason="Nothing shows that the hook holds it."))],
-)
+@pytest.mark.parametrize("related", ["depot", ""])
 def test_immediate_retry_writes_through_a_row_that_a_hook_holds(shop, registered, related):
     key = insert_van(shop)
     run_to_completion(shop, shop.add_stop_through_request, load_van(key), related, serializer="json")
