@@ -8,7 +8,7 @@ pickle, whose objects are always new.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -58,7 +58,7 @@ def plan_renewal(
         if _has_touched_rows(decoded, edited):
             return _keep_objects
         renew = partial(_renew, decode, _copy_edited(values, now, edited, classes))
-        return partial(_renew_changed, renew, values, before_hooks, now, classes)
+        return partial(_renew_changed, renew, values, now, classes)
     if objects := _collect_objects(edited):
         classes |= _find_parts(objects, classes)
         if any(map(_is_mapped, _list_shared_parts(objects, classes))):
@@ -99,10 +99,15 @@ def _is_irreplaceable(before: CallSnapshot, now: CallSnapshot) -> bool:
     """
     if any(argument.is_attached for argument in (*before.values(), *now.values())):
         return True
-    earlier = {key: value for argument in before.values() for key, value in argument.attributes.items()}
+    return _has_new_attributes(before.values(), now.values())
+
+
+def _has_new_attributes(before: Iterable[ArgumentSnapshot], now: Iterable[ArgumentSnapshot]) -> bool:
+    """Return whether an attribute has been set on an object that chooses what its pickle holds."""
+    earlier = {key: value for argument in before for key, value in argument.attributes.items()}
     return any(
         key in earlier and earlier[key].get(name, earlier) is not value
-        for argument in now.values()
+        for argument in now
         for key, attributes in argument.attributes.items()
         for name, value in attributes.items()
     )
@@ -175,26 +180,30 @@ def _warn_of_orm_objects(state: str) -> None:
     )
 
 
-def _renew_changed(
-    renew: Renewal, values: Values, before_hooks: CallSnapshot, found: CallSnapshot, classes: set[type], kept: Call
-) -> Call:
-    """Renew the arguments that a failed run may have changed, where `found` is how the first one found `values`."""
+def _renew_changed(renew: Renewal, values: Values, found: CallSnapshot, classes: set[type], kept: Call) -> Call:
+    """Renew the arguments that a failed run has changed, where `found` is how the first one found `values`."""
+    copies = dict(list_arguments(kept))
 
     def is_unchanged(key: int | str) -> bool:
-        is_complete = key not in before_hooks or before_hooks[key].is_complete()
-        return is_complete and found[key].is_same(ArgumentSnapshot(values[key], classes))
+        first = found[key]
+        # The copy has its containers restored, but may pickle its strings differently.
+        later = (ArgumentSnapshot(each[key], classes) for each in (values, copies))
+        is_same = (first.is_same(each) and not _has_new_attributes([first], [each]) for each in later)
+        return first.pickled is not None and any(is_same)
 
-    changed = {key for keys in _group_by_objects(found) if not all(map(is_unchanged, keys)) for key in keys}
-    if not changed:
+    groups = [keys for keys in _group_by_objects(found) if not all(map(is_unchanged, keys))]
+    if not groups:
         return kept
     added = [part for each in found.values() for part in each.originals if not isinstance(part, IMMUTABLE)]
-    if ArgumentSnapshot(added).objects.keys() & _collect_objects({key: found[key] for key in changed}):
+    held = ArgumentSnapshot(added).objects.keys()
+    free = [keys for keys in groups if all(held.isdisjoint(found[key].objects) for key in keys)]
+    if free != groups:
         logging.getLogger("harness").warning(
-            "A hook has added an object that refers to an argument, so the immediate retry gets the objects in its "
-            "arguments as the failed run has left them. Create that object in the handler instead."
+            "A hook has added an object that refers to an argument, so the immediate retry gets that argument as the "
+            "failed run has left it. Create the object in the handler instead."
         )
-        return kept
-    return _replace(kept, {key: value for key, value in list_arguments(renew(kept)) if key in changed})
+    renewed = dict(list_arguments(renew(kept))) if free else {}
+    return _replace(kept, {key: renewed[key] for keys in free for key in keys})
 
 
 def _renew(decode: Callable[[], Call], edited: list[Edited], kept: Call) -> Call:

@@ -60,11 +60,6 @@ class ArgumentSnapshot:
     def is_same(self, other: "ArgumentSnapshot") -> bool:
         return self.pickled == other.pickled and all(map(is_, self.shared, other.shared))
 
-    def is_complete(self) -> bool:
-        """Return whether any later change to the argument would show in `is_same`."""
-        is_copied = self.pickled is not None and not self.attributes
-        return is_copied and all(isinstance(each, IMMUTABLE) for each in self.originals)
-
     def copy(self, default: Any, constants: Container[int] = ()) -> Any:
         """Return a copy, or `default` if there is none. Not every object that can be pickled can be loaded.
 

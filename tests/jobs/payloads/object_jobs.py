@@ -2,8 +2,10 @@
 
 import threading
 from collections import Counter
+from dataclasses import dataclass
 from functools import cached_property
 from operator import attrgetter
+from pathlib import Path
 
 from celery import current_task
 from celery.signals import task_prerun
@@ -94,6 +96,13 @@ class Stop(Model):
     @reconstructor
     def add_lock(self):
         self.lock = threading.Lock()
+
+
+@dataclass
+class Folder:
+    """Its path chooses how it is pickled."""
+
+    path: Path
 
 
 class Tally:
@@ -290,6 +299,8 @@ def define(shop):
                 kwargs["packer"] = Packer(basket)
             elif where == "request":
                 self.request.packer = Packer(basket)
+            elif where == "closure":
+                kwargs["packer"] = lambda: Packer(basket)
             else:
                 assert basket.packer
 
@@ -297,8 +308,24 @@ def define(shop):
         if is_edited:
             basket.tenant = "acme"
         deadlock_once(session, job)
-        (packer or current_task.request.get("packer") or basket.packer).basket.lines.append("tea")
+        packer = packer() if where == "closure" else packer or current_task.request.get("packer") or basket.packer
+        packer.basket.lines.append("tea")
         note(session, job.id, basket.lines)
+
+    class AddsFolders(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            kwargs["packer"] = Packer(args[1])
+            self.request.shelf = args[2][0]
+
+    def archive(session: Session, job: Job, basket, folder, shelves, packer=None):
+        shelf = shelves.pop()
+        while basket.lines:
+            note(
+                session, job.id, f"{basket.lines.pop()} {packer.basket is folder} {current_task.request.shelf is shelf}"
+            )
+        if folder.path.name == "edited":
+            folder.path /= "again"
+        deadlock_once(session, job)
 
     class AddsConstants(JobTask):
         def before_start(self, task_id, args, kwargs):
@@ -478,6 +505,7 @@ def define(shop):
     job(invoice, base=Reports)
     job(invoice, "invoice_edited", base=EditsAndReports)
     job(pack, base=AddsPacker)
+    job(archive, base=AddsFolders)
     job(offer, base=AddsConstants)
     job(mail_basket, base=AddsMailer)
     job(count_pickles)
@@ -519,6 +547,7 @@ def load_van(key):
 
 
 def register():
+    register_type(Folder, "folder", lambda folder: str(folder.path), lambda path: Folder(Path(path)))
     register_type(Van, "van", lambda van: van.id, load_van)
     register_type(Pallet, "pallet", lambda pallet: pallet.id, lambda key: load_crate(key, Pallet))
     register_type(Crate, "crate", lambda crate: crate.id, load_crate)

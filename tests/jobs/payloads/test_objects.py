@@ -1,6 +1,7 @@
 """An application's own objects in arguments and results, sent with pickle or a type that is registered with kombu."""
 
 from itertools import product
+from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -21,6 +22,7 @@ from tests.jobs.payloads.object_jobs import (
     Counted,
     Crate,
     Document,
+    Folder,
     Mailer,
     MailerSettings,
     Model,
@@ -178,12 +180,19 @@ def test_later_hook_gets_the_objects_of_the_run_that_committed(shop, registered,
     ("where", "is_edited"),
     [
         *product(["keyword", "property"], [False, True]),
-        ("request", False),
+        *product(["request", "closure"], [False]),
         pytest.param("request", True, marks=pytest.mark.xfail(strict=True, reason="Nothing shows that a hook has it.")),
+        pytest.param("closure", True, marks=pytest.mark.xfail(strict=True, reason="A function is not looked into.")),
     ],
 )
 def test_immediate_retry_writes_through_a_helper_that_a_hook_has_built(shop, registered, where, is_edited):
     assert run_to_completion(shop, shop.pack, Basket(), where, is_edited, serializer="json") == ["['tea']"]
+
+
+@pytest.mark.parametrize("path", ["unchanged", "edited"])
+def test_immediate_retry_renews_one_argument_and_keeps_those_that_a_hook_holds(shop, registered, path):
+    args = Basket(1, 2), Folder(Path(path)), [Folder(Path("top"))]
+    assert run_to_completion(shop, shop.archive, *args, serializer="json") == ["2 True True", "1 True True"]
 
 
 def test_immediate_retry_warns_only_if_it_keeps_an_edited_object_for_a_helper(caplog):
@@ -194,7 +203,7 @@ def test_immediate_retry_warns_only_if_it_keeps_an_edited_object_for_a_helper(ca
     assert (renew(call)[0][0], caplog.text) == (basket, "")
     basket.lines.append("tea")
     assert renew(call)[0][0] is basket
-    assert "Create that object in the handler" in caplog.text
+    assert "Create the object in the handler" in caplog.text
 
 
 @pytest.mark.parametrize(
