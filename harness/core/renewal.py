@@ -73,10 +73,9 @@ def show_to_hooks(renew: Renewal, call: Call, args: list[Any], kwargs: dict[str,
 
     def renew_and_show(kept: Call) -> Call:
         renewed = renew(kept)
-        copies = dict(list_arguments(kept))
         held = dict(list_arguments((args, kwargs)))
         for key, value in list_arguments(renewed):
-            if value is not copies[key] and held.get(key) is shown[key]:
+            if key in held and held[key] is shown[key]:
                 holder: Any = args if isinstance(key, int) else kwargs
                 holder[key] = shown[key] = value
         return renewed

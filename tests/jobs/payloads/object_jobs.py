@@ -181,6 +181,16 @@ class Document:
         return {name: value for name, value in vars(self).items() if name != "client"}
 
 
+class Booklet:
+    """Its pickle omits its pages."""
+
+    def __init__(self):
+        self.pages = [1, 2]
+
+    def __reduce__(self):
+        return Booklet, ()
+
+
 class Watched(list):
     """Tells its owner of each new item."""
 
@@ -291,6 +301,21 @@ def define(shop):
             each.lines.append(runs[job.id])
         if runs[job.id] < 3:
             deadlock(session)
+
+    class ReportsStatus(Edits):
+        def on_success(self, retval, task_id, args, kwargs):
+            with shop.sessions.begin() as session:
+                note(session, f"hook-{task_id}", args[0]["status"])
+
+    def dispatch(session: Session, job: Job, order, edit):
+        order["status"] = "running"
+        deadlock_once(session, job)
+        order["status"] = "done"
+
+    def turn_pages(session: Session, job: Job, order, edit):
+        while pages := order["booklet"].pages:
+            note(session, job.id, pages.pop())
+        deadlock_once(session, job)
 
     class AddsPacker(JobTask):
         def before_start(self, task_id, args, kwargs):
@@ -506,6 +531,8 @@ def define(shop):
     job(invoice, "invoice_edited", base=EditsAndReports)
     job(pack, base=AddsPacker)
     job(archive, base=AddsFolders)
+    job(dispatch, base=ReportsStatus)
+    job(turn_pages, base=Edits)
     job(offer, base=AddsConstants)
     job(mail_basket, base=AddsMailer)
     job(count_pickles)
@@ -548,6 +575,7 @@ def load_van(key):
 
 def register():
     register_type(Folder, "folder", lambda folder: str(folder.path), lambda path: Folder(Path(path)))
+    register_type(Booklet, "booklet", lambda _: "", lambda _: Booklet())
     register_type(Van, "van", lambda van: van.id, load_van)
     register_type(Pallet, "pallet", lambda pallet: pallet.id, lambda key: load_crate(key, Pallet))
     register_type(Crate, "crate", lambda crate: crate.id, load_crate)

@@ -19,6 +19,7 @@ from harness.core.snapshots import take_snapshot
 from tests.jobs.payloads.object_jobs import (
     EURO,
     Basket,
+    Booklet,
     Counted,
     Crate,
     Document,
@@ -174,6 +175,16 @@ def test_immediate_retry_keeps_a_constant_that_a_hook_has_put_in_a_registered_ty
 def test_later_hook_gets_the_objects_of_the_run_that_committed(shop, registered, serializer, name):
     sent = getattr(shop, name).apply_async((Basket(),), {"more": [Basket()]}, serializer=serializer, ignore_result=True)
     assert until(lambda: shop.notes(f"hook-{sent.id}"), 60) == ["[[3], [3], [3]]"]
+
+
+def test_later_hook_gets_the_last_container_of_an_unchanged_object(shop, registered):
+    job_id = shop.dispatch.apply_async(({"basket": Basket()}, ""), ignore_result=True).id
+    assert until(lambda: shop.notes(f"hook-{job_id}"), 60) == ["done"]
+
+
+@pytest.mark.xfail(strict=True, reason="With a hook, an object that seems unchanged is kept.")
+def test_immediate_retry_renews_a_list_that_a_pickle_omits(shop, registered):
+    assert run_to_completion(shop, shop.turn_pages, {"booklet": Booklet()}, "", serializer="json") == ["2", "1"]
 
 
 @pytest.mark.parametrize(
