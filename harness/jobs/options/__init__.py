@@ -127,7 +127,6 @@ def build_spec(task: JobBase) -> JobSpec:
         signature=definition.signature,
         package=str(task.__module__).partition(".")[0],
         queue_policies=settings.policies,
-        retry_bugs=settings.retry_bugs,
         on_begin=settings.on_begin and requiring_value(settings.on_begin, "harness_on_begin"),
         **fields,
     )
