@@ -2,6 +2,7 @@
 
 import base64
 import codecs
+import email.message
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -18,9 +19,7 @@ from harness.core.message import job_key
 from harness.features.sources.incoming import Incoming
 
 FORM = "application/x-www-form-urlencoded"
-_CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([\w.:-]{1,40})""", re.I | re.A)
-#: Charsets that HTTP libraries declare by default, even for UTF-8. Text that really uses one is rarely valid UTF-8.
-_DEFAULT_LABELS = ("ascii", "iso8859-1", "cp1252")
+#: Python's codecs that are not charsets. Some take quadratic time.
 _NOT_CHARSETS = ("idna", "punycode", "unicode-escape", "raw-unicode-escape")
 _MAX_FORM_FIELDS = 1000
 
@@ -100,15 +99,14 @@ class Delivered:
         return form
 
     def _decode(self, data: bytes) -> str:
-        charset = _charset(self.content_type)
-        if charset in _DEFAULT_LABELS:
-            with suppress(UnicodeDecodeError):
-                return data.decode("utf-8")
-        encoding = charset or self.content_encoding
+        declared = _read_charset(self.content_type) or self.content_encoding
+        encoding = "utf-8" if not declared or declared == "binary" else declared
         try:
-            return data.decode("utf-8" if not encoding or encoding == "binary" else encoding)
+            if codecs.lookup(encoding).name in _NOT_CHARSETS:
+                raise LookupError(encoding)
+            return data.decode(encoding)
         except (LookupError, ValueError) as error:
-            raise Unreadable(f"the body is not valid {encoding or 'utf-8'}: {type(error).__name__}") from error
+            raise Unreadable(f"the body is not valid {encoding[:40]}: {type(error).__name__}") from error
 
     def header(self, name: str) -> Any:
         """Look up a header.
@@ -131,10 +129,24 @@ def media_type(content_type: str | None) -> str:
     return (content_type or "").partition(";")[0].strip().lower()
 
 
-def _charset(content_type: str | None) -> str | None:
-    with suppress(LookupError):
-        if (match := _CHARSET.search(content_type or "")) and (name := codecs.lookup(match[1]).name):
-            return None if name in _NOT_CHARSETS else name
+def _read_charset(content_type: str | None) -> str | None:
+    header = email.message.Message()
+    header["Content-Type"] = content_type or ""
+    return header.get_content_charset()
+
+
+def relabel_as_utf8(message: Delivered) -> Delivered | None:
+    """Return a Latin-1 message labelled as UTF-8, or None if that cannot change its text.
+
+    0.12 and earlier read such a body as UTF-8 if they could. Their fences hold the IDs and digests of that reading,
+    which a redelivery must match.
+    """
+    kind = media_type(message.content_type)
+    if message.body.isascii() and kind != FORM:
+        return None
+    with suppress(LookupError, ValueError):
+        if codecs.lookup(_read_charset(message.content_type) or "utf-8").name in ("iso8859-1", "cp1252"):
+            return replace(message, content_type=f"{kind}; charset=utf-8")
     return None
 
 
@@ -229,7 +241,7 @@ class CloudEvents:
             return self._read(message)
         incoming = self._read(replace(message, headers=headers))
         with suppress(Unreadable):
-            return replace(incoming, former=self._read(message))  # earlier releases did not decode headers
+            return replace(incoming, former=self._read(message))  # older fences have the IDs of undecoded headers
         return incoming
 
     def _read(self, message: Delivered) -> Incoming:

@@ -102,6 +102,13 @@ class Http(Origin):
     def resend_window(self) -> float:
         return self.verify.resend_window.total_seconds() if self.verify else 0.0
 
+    def find_id(self, message: Delivered) -> dict[str, str]:
+        where = self.id or (self.verify.id if self.verify is not None else None)
+        with suppress(Unreadable):  # the body's digest becomes the ID
+            if where is not None and (found := value_at(message, where)):
+                return {"message_id": str(found)}
+        return {}
+
     def is_resend(self, source: Source, message: Message, known: bytes) -> bool:
         """Compare by reading variants of the message, because a fence stores only the digest of the arguments."""
         if self.verify is None:
@@ -407,10 +414,5 @@ def _without_credentials(source: Source, origin: Http, message: Message) -> Mess
 def _message(source: Source, origin: Http, headers: Mapping[str, str], body: bytes) -> BrokerMessage:
     kept = {name: value for name, value in headers.items() if name not in _PRIVATE}
     kind = bounded(headers.get("content-type", ""), 255)
-    where = origin.id or (origin.verify.id if origin.verify is not None else None)
-    properties: dict[str, Any] = {}
-    if where is not None:
-        with suppress(Unreadable):  # the body's digest becomes the ID
-            if found := value_at(Delivered(body=body, headers=kept, content_type=kind), where):
-                properties["message_id"] = str(found)
+    properties = origin.find_id(Delivered(body=body, headers=kept, content_type=kind))
     return BrokerMessage(Message(body, kind, "utf-8", kept, properties, source.queue.name), False, worker_name())

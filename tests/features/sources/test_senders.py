@@ -132,9 +132,7 @@ def test_slack_retry_header_is_not_a_conflict(service: Service) -> None:
     [
         ('{"name": "Zoë"}'.encode("utf-8-sig"), "application/json"),
         ('{"name": "Zoë"}'.encode("latin-1"), "application/json; charset=ISO-8859-1"),
-        ('{"name": "Zoë"}'.encode(), "application/json; charset=ISO-8859-1"),
         ('{"name": "Zoë"}'.encode("utf-16"), 'application/json;Charset="UTF-16"'),
-        ('{"name": "Zoë"}'.encode(), "application/json; charset=unheard-of"),
         (urlencode({"payload": '{"name": "Zoë"}'}).encode(), FORM),
         (b"name=Zo%C3%AB", FORM),
     ],
@@ -143,6 +141,30 @@ def test_body_encodings(service: Service, body: bytes, content_type: str) -> Non
     service.listen(Hmac.github("new"), id="body.name")
     assert service.post(body, signed(body) | {"content-type": content_type})[0] == 200
     assert service.jobs() == {"Zoë": {"name": "Zoë"}}
+
+
+LATIN_1 = {"content-type": "application/json; charset=ISO-8859-1"}
+
+
+def test_latin_1_that_is_also_valid_utf_8_is_read_as_declared(service: Service) -> None:
+    service.listen(id="body.name")
+    service.post('{"name": "Ã©"}'.encode("latin-1"), LATIN_1)
+    assert service.jobs() == {"Ã©": {"name": "Ã©"}}
+
+
+@pytest.mark.parametrize("charset", ["unheard-of", "us-ascii", "punycode"])
+def test_body_that_its_charset_cannot_decode_is_a_dead_letter(service: Service, charset: str) -> None:
+    service.listen()
+    service.post('{"name": "Zoë"}'.encode(), {"content-type": f"application/json; charset={charset}"})
+    assert (service.jobs(), len(service.state.letters())) == ({}, 1)
+
+
+@pytest.mark.parametrize(("path", "job_id"), [("body.name", "Zoë"), ("body.id", "1")])
+def test_mislabelled_body_that_was_ingested_as_utf_8_is_a_duplicate(service: Service, path: str, job_id: str) -> None:
+    service.listen(id=path)
+    service.receive(job_id, payload={"id": 1, "name": "Zoë"})
+    assert service.post('{"id": 1, "name": "Zoë"}'.encode(), LATIN_1)[0] == 200
+    assert ([*service.jobs()], service.state.letters()) == ([job_id], [])
 
 
 def test_kombu_markers_in_a_webhook_stay_data(service: Service) -> None:
