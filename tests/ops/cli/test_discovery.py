@@ -49,3 +49,8 @@ def test_running_the_package_says_how_commands_are_run(arguments, shown, code, m
         runpy.run_module("harness", run_name="__main__")
     assert exited.value.code == code
     assert f" harness {shown}\n" in "".join(capsys.readouterr())
+
+
+def test_help_summarises_each_command_as_its_own_help_does():
+    output = " ".join(CliRunner().invoke(harness, ["--help"]).output.split())
+    assert [name for name, each in harness.commands.items() if each.get_short_help_str(200) not in output] == []
