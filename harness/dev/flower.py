@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import secrets
 import urllib.error
 import urllib.request
@@ -11,6 +10,7 @@ from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
 
+from harness.core.text import basic_auth
 from harness.dev.process import ServiceError, free_port, port_is_free
 from harness.dev.server import write_secret
 
@@ -34,7 +34,7 @@ class Flower:
         """Return whether Flower is serving. The login distinguishes it from another instance on the same port."""
         request = urllib.request.Request(f"http://{_ADDRESS}:{self.port}/{self.path}workers?json=1")
         if login := self.env.get("FLOWER_BASIC_AUTH"):
-            request.add_header("Authorization", "Basic " + base64.b64encode(login.encode()).decode())
+            request.add_header("Authorization", basic_auth(login))
         try:
             with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=2):
                 return True

@@ -8,7 +8,6 @@ import json
 import logging
 import re
 import time
-from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -23,7 +22,7 @@ from urllib.request import Request, urlopen
 from sqlalchemy import func, insert, select, text
 from sqlalchemy.orm import Session
 
-from harness.core.text import masked
+from harness.core.text import basic_auth, masked
 from harness.db.database import Database
 from harness.runtime import Runtime
 from harness.schema.tables import Tables, tables_of
@@ -238,7 +237,7 @@ def _publish_head(destination: str, head: str) -> None:
         scheme, user, host = re.fullmatch(r"(https?://)(?:([^/@]*)@)?(.*)", destination, re.DOTALL).groups()  # type: ignore
         headers = {"Content-Type": "application/json"}
         if user:
-            headers["Authorization"] = f"Basic {b64encode(unquote(user).encode()).decode()}"
+            headers["Authorization"] = basic_auth(unquote(user))
         request = Request(scheme + host, head.encode(), headers)
         try:
             with urlopen(request, timeout=10) as response:

@@ -1,6 +1,5 @@
 """Checks of a RabbitMQ broker. Queues and policies are read from its management API."""
 
-import base64
 import contextlib
 import json
 import urllib.error
@@ -13,6 +12,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from kombu import Connection
 
+from harness.core.text import basic_auth
 from harness.ops.checks.facts import Facts, QueueFacts, RabbitMQ, UnconsumedQueue
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 
@@ -81,11 +81,7 @@ def _api(connection: Connection, url: str | None) -> tuple[str, str]:
 
 def _get(base: str, login: str, path: str, kind: type) -> Any:
     """Fetch one or all queues of a virtual host. Raises ValueError unless the response is a `kind`."""
-    secret = base64.b64encode(login.encode()).decode()
-    request = urllib.request.Request(
-        f"{base}/api/queues/{path}",
-        headers={"Authorization": f"Basic {secret}"},
-    )
+    request = urllib.request.Request(f"{base}/api/queues/{path}", headers={"Authorization": basic_auth(login)})
     # Connect directly, as to the broker, ignoring proxy settings.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(request, timeout=TIMEOUT) as response:

@@ -5,10 +5,11 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any
 
+from harness.core.durations import format_duration
 from harness.core.quoting import quote
 from harness.core.reasons import SELDOM_REPLAYED, UNSTORABLE_KEY, get_replay_flags
 from harness.ops.cli.show import command
-from harness.ops.cli.terminal import INDENT, format_duration, one_line, pluralize, short_type, width
+from harness.ops.cli.terminal import INDENT, one_line, pluralize, short_type, width
 from harness.ops.letters.cause_queries import Cause
 from harness.ops.letters.messages import MessageSummary
 

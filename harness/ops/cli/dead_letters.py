@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from harness.brokers.postgresql import is_postgresql
+from harness.core.durations import format_duration
 from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote_positional
@@ -33,7 +34,6 @@ from harness.ops.cli.terminal import (
     current_admin,
     current_harness,
     fail,
-    format_duration,
     json_option,
     may_read_payloads,
     one_line,

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from harness.core.durations import format_duration
 from harness.core.quoting import quote_positional
 from harness.core.state import STATES, Wait
 from harness.ops.cli.terminal import (
@@ -20,7 +21,6 @@ from harness.ops.cli.terminal import (
     current_admin,
     current_harness,
     fail,
-    format_duration,
     format_time,
     json_option,
     pluralize,

@@ -11,6 +11,7 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 from pydantic import TypeAdapter
 
+from harness.core.durations import format_duration
 from harness.core.failure import Kind
 from harness.core.failure_records import PartialFailure
 from harness.core.quoting import escape, quote_positional
@@ -31,7 +32,6 @@ from harness.ops.cli.terminal import (
     current_harness,
     echo,
     fail,
-    format_duration,
     format_time,
     json_option,
     may_read_payloads,

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from harness.core.durations import format_seconds
+from harness.core.durations import format_duration, format_seconds
 from harness.core.quoting import escape, quote_positional
 from harness.core.state import STATES
 from harness.core.status import Cancellation
@@ -19,7 +19,6 @@ from harness.ops.cli.terminal import (
     actor_option,
     current_admin,
     fail,
-    format_duration,
     format_time,
     json_option,
     write_entries,

@@ -6,10 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from harness.core.durations import parse_duration, parse_time
+from harness.core.durations import format_duration, parse_duration, parse_time
 from harness.ops.access.identity import Identity, Permission
-from harness.ops.cli import terminal
-from harness.ops.console import format as pages
 from harness.ops.jobs import steer
 from harness.settings import Settings
 from tests.rigs.dead_letters import message
@@ -18,7 +16,7 @@ from tests.rigs.waiting_jobs import add
 
 @pytest.mark.parametrize(
     "text",
-    ["1h 30m", "1.5H", "90min", " 1 hour, 30 minutes ", terminal.format_duration(5400), pages.format_duration(5400)],
+    ["1h 30m", "1.5H", "90min", " 1 hour, 30 minutes ", format_duration(5400)],
 )
 def test_duration_spellings(text):
     assert parse_duration(text) == 5400
