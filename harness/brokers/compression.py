@@ -96,22 +96,11 @@ class _Brotli:
 
     def decompress(self, body: bytes, max_length: int) -> bytes:
         try:
-            try:
-                return bytes(self._stream.process(body, output_buffer_limit=max_length))
-            except TypeError:
-                return self._decompress_in_chunks(body, max_length)
+            return bytes(self._stream.process(body, output_buffer_limit=max_length))
         except self._error as error:
             raise ValueError(f"invalid brotli data: {error}") from error
-
-    def _decompress_in_chunks(self, body: bytes, max_length: int) -> bytes:
-        """Feed a few bytes at a time: brotli before 1.2 has no output limit, and each may expand to megabytes."""
-        parts: list[bytes] = []
-        for start in range(0, len(body), 8):
-            parts.append(self._stream.process(body[start : start + 8]))
-            max_length -= len(parts[-1])
-            if max_length <= 0:
-                break
-        return b"".join(parts)
+        except TypeError as error:
+            raise ValueError("brotli 1.2 or newer is needed to limit the size of a decompressed body") from error
 
     @property
     def eof(self) -> bool:

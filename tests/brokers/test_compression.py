@@ -49,30 +49,6 @@ def test_truncated_body_raises(name: str) -> None:
         unpack(FORMATS[name](BODY)[: -6 if name != "brotli" else -2], name)
 
 
-def test_limit_applies_to_brotli_without_output_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    make = brotli.Decompressor
-
-    class Old:
-        """The decompressor interface before brotli 1.2."""
-
-        def __init__(self) -> None:
-            self.usual = make()
-            self.is_finished = self.usual.is_finished
-
-        def process(self, data: bytes) -> bytes:
-            found: bytes = self.usual.process(data)
-            return found
-
-    packed = brotli.compress(BODY)
-    monkeypatch.setattr(brotli, "Decompressor", Old)
-    assert unpack(packed, "brotli") == BODY
-    with pytest.raises(ValueError, match="truncated"):
-        unpack(packed[:-2], "brotli")
-    monkeypatch.setattr(module, "max_decoded_bytes", len(BODY) - 1)
-    with pytest.raises(TooLarge):
-        unpack(packed, "brotli")
-
-
 def test_limit_applies_to_custom_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
     compression.register(lambda body: body, lambda body: body * 2, "application/x-twice", aliases=["twice"])
     assert unpack(b"ab", "twice") == b"abab"
