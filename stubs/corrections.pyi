@@ -166,7 +166,7 @@ class Task:
     consumer: str | None
     defer_commits: bool
     effects: str
-    inject_into_call: bool | None
+    inject_into_call: bool
     max_age: float
     max_in_flight: int | None
     max_replays: int

@@ -1,7 +1,23 @@
 """`validate=` and `inject_into_call=`: how arguments reach the handler."""
 
-from harness.jobs.options.option import Option, no_fields
+from harness.core.errors import UsageError
+from harness.core.hints import read_signature
+from harness.jobs.options.option import Definition, Option, no_fields
 from harness.jobs.options.values import Flag
+
+
+def _check_call(is_injected: bool, definition: Definition) -> None:
+    """Reject a `__call__` that names an injected parameter, unless the job or a base class has set the option."""
+    classes = [vars(owner) for owner in definition.job.__mro__ if not owner.__module__.startswith("harness.")]
+    if any("inject_into_call" in attributes for attributes in classes):
+        return
+    for call in (attributes["__call__"] for attributes in classes if "__call__" in attributes):
+        if names := sorted(read_signature(call).parameters.keys() & definition.signature.injected):
+            raise UsageError(
+                f"{definition.name}: {call.__qualname__} has the parameter {names[0]!r}, but receives only the "
+                "arguments that were sent. Set inject_into_call = True on that class."
+            )
+
 
 VALIDATE = Option(
     name="validate",
@@ -15,11 +31,11 @@ VALIDATE = Option(
 )
 INJECT_INTO_CALL = Option(
     name="inject_into_call",
-    type=Flag | None,
-    default=None,
-    expected="True, False or None",
-    doc="whether a custom `__call__` also receives the injected arguments and the defaults, and passes them on. By "
-    "default it does if it refers to the session or the job.",
+    type=Flag,
+    default=False,
+    expected="True or False",
+    doc="set to `True` if a custom `__call__` needs the injected arguments and the defaults. It must pass them on.",
+    check=_check_call,
     shares_transaction=True,
     fields=no_fields,
     from_plain_classes=True,

@@ -55,8 +55,7 @@ SHORT = (
 )
 LONG = (
     # These depend on bytecode and tracebacks, which change with each Python.
-    "tests/ops/checks/test_base_classes.py",
-    "tests/compat/test_programs.py",
+    "tests/jobs/test_inject_into_call.py",
     "tests/core/test_classify.py",
     "tests/db",
     "tests/transaction",

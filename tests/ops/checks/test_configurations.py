@@ -14,7 +14,6 @@ from harness import JobTask, Policy
 from harness.ops.checks.finding import AtStartup
 from harness.ops.checks.run import CHECKS
 from harness.worker.request import JobRequest
-from tests.ops.checks.base_classes import ReadsPosition, pay
 from tests.ops.checks.rig import checked_app, named, start
 
 NOWHERE = {"amqp": "amqp://guest:secret@127.0.0.1:1//", "redis": "redis://127.0.0.1:1/0", "memory": "memory://"}
@@ -58,10 +57,6 @@ def refused(harness: Any) -> None:
     def other() -> None: ...
 
     harness.app.task(name="other", base=JobTask, shared=False, time_limit=30, soft_time_limit=40)(other)
-
-
-def reads_positions(harness: Any) -> None:
-    harness.job(name="other", base=ReadsPosition, shared=False)(pay)
 
 
 async def never_awaited(*args: Any, **kwargs: Any) -> None: ...
@@ -119,7 +114,6 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("fence-ttl", "broken", "memory", {}, job(policy=DAYS), "job other can last 12 days"),
     ("fence-ttl", "broken", "memory", {}, job(policy=DAYS, remember=864_000), "kept for 10 days, 0:00:00 (remember="),
     ("unprotected-writes", "warning", "memory", {}, job(), "This job takes no Session: other."),
-    ("inject-into-call", "warning", "memory", {}, reads_positions, "ReadsPosition.__call__ reads"),
     ("not-awaited", "warning", "memory", {}, job(on_failure=never_awaited), "on_failure is an async function in other"),
     ("async-dump-options", "warning", "memory", {}, async_dumping_job, "The async job other has pydantic_dump_kwargs"),
     ("not-awaited", "warning", "memory", {}, async_plain_task, "The plain task other is an async function"),
