@@ -14,8 +14,6 @@ from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import DeclarativeBase, Mapped, make_transient_to_detached, mapped_column, relationship
 from sqlalchemy.schema import CreateSchema
 
-from harness.core.renewal import plan_renewal
-from harness.core.snapshots import take_snapshot
 from tests.jobs.payloads.object_jobs import (
     EURO,
     Basket,
@@ -32,8 +30,6 @@ from tests.jobs.payloads.object_jobs import (
     ReducedMailer,
     Seal,
     SlottedMailer,
-    Stop,
-    Van,
     Watched,
     define,
     load_crate,
@@ -73,7 +69,7 @@ def registered(monkeypatch):
         ("consume_signalled", "object", "None acme"),
     ],
 )
-def test_immediate_retry_gets_objects_as_the_hook_left_them(shop, registered, serializer, name, edit, tenants):
+def test_rerun_gets_objects_as_the_hook_left_them(shop, registered, serializer, name, edit, tenants):
     args = {"baskets": [Basket(1, 2, 3)]}, edit
     job_id = getattr(shop, name).apply_async(args, serializer=serializer, ignore_result=True).id
     assert shop.wait_for_outcomes(job_id, 1) == ["completed"]
@@ -81,7 +77,7 @@ def test_immediate_retry_gets_objects_as_the_hook_left_them(shop, registered, se
 
 
 @pytest.mark.parametrize(("edit", "tenant"), [("", None), ("keyword", "acme"), ("dictionary", "acme")])
-def test_immediate_retry_keeps_a_constant_that_the_decoder_returns(shop, registered, edit, tenant):
+def test_rerun_keeps_a_constant_that_the_decoder_returns(shop, registered, edit, tenant):
     order = {"currency": EURO}
     job_id = shop.convert.apply_async((order, edit), ignore_result=True).id
     assert shop.wait_for_outcomes(job_id, 1) == ["completed"]
@@ -94,20 +90,20 @@ def run_to_completion(shop, job, *args, serializer="pickle"):
     return shop.notes(job_id)
 
 
-def test_immediate_retry_renews_an_edited_object_around_its_constant(shop, registered):
+def test_rerun_renews_an_edited_object_around_its_constant(shop, registered):
     order = {"baskets": [Basket(EURO, EURO)]}
     assert run_to_completion(shop, shop.pay, order, "dictionary", serializer="json") == ["True acme"] * 2
 
 
-def test_immediate_retry_keeps_what_a_hook_has_attached_and_pickle_omits(shop, registered):
+def test_rerun_keeps_what_a_hook_has_attached_and_pickle_omits(shop, registered):
     assert run_to_completion(shop, shop.upload, Document(), serializer="json") == ["attached"]
 
 
-def test_immediate_retry_gets_a_copy_of_a_list_subclass_without_notifying_its_owner(shop):
+def test_rerun_gets_a_copy_of_a_list_subclass_without_notifying_its_owner(shop):
     assert run_to_completion(shop, shop.drain, serializer="json") == ["2 []", "1 []"]
 
 
-def test_immediate_retry_gets_a_relationship_as_the_hook_left_it(shop):
+def test_rerun_gets_a_relationship_as_the_hook_left_it(shop):
     assert run_to_completion(shop, shop.print_labels, serializer="json") == ["2", "1"]
 
 
@@ -154,23 +150,23 @@ def test_validator_edits_a_subclass_of_dict_once(shop, build):
     assert data == {"amount": 5}
 
 
-def test_immediate_retry_keeps_an_object_that_two_arguments_share(shop):
+def test_rerun_keeps_an_object_that_two_arguments_share(shop):
     inner = Basket()
     assert run_to_completion(shop, shop.fill, Basket(inner), inner) == ["[5]"]
 
 
-def test_immediate_retry_renews_what_a_hook_has_cached_in_a_pickled_object(shop):
+def test_rerun_renews_what_a_hook_has_cached_in_a_pickled_object(shop):
     assert run_to_completion(shop, shop.add_to_tally, Basket()) == ["1"]
 
 
-def test_immediate_retry_keeps_a_constant_that_a_hook_has_put_in_a_registered_type(shop, registered):
+def test_rerun_keeps_a_constant_that_a_hook_has_put_in_a_registered_type(shop, registered):
     assert run_to_completion(shop, shop.price, Basket(), serializer="json") == ["True"]
 
 
 @pytest.mark.parametrize("name", ["invoice", "invoice_edited"])
 @pytest.mark.parametrize(
     "serializer",
-    ["json", pytest.param("pickle", marks=pytest.mark.xfail(strict=True, reason="It gets those of the first run."))],
+    ["json", "pickle"],
 )
 def test_later_hook_gets_the_objects_of_the_run_that_committed(shop, registered, serializer, name):
     sent = getattr(shop, name).apply_async((Basket(),), {"more": [Basket()]}, serializer=serializer, ignore_result=True)
@@ -182,8 +178,7 @@ def test_later_hook_gets_the_last_container_of_an_unchanged_object(shop, registe
     assert until(lambda: shop.notes(f"hook-{job_id}"), 60) == ["done"]
 
 
-@pytest.mark.xfail(strict=True, reason="With a hook, an object that seems unchanged is kept.")
-def test_immediate_retry_renews_a_list_that_a_pickle_omits(shop, registered):
+def test_rerun_renews_a_list_that_a_pickle_omits(shop, registered):
     assert run_to_completion(shop, shop.turn_pages, {"booklet": Booklet()}, "", serializer="json") == ["2", "1"]
 
 
@@ -192,41 +187,30 @@ def test_immediate_retry_renews_a_list_that_a_pickle_omits(shop, registered):
     [
         *product(["keyword", "property"], [False, True]),
         *product(["request", "closure"], [False]),
-        pytest.param("request", True, marks=pytest.mark.xfail(strict=True, reason="Nothing shows that a hook has it.")),
-        pytest.param("closure", True, marks=pytest.mark.xfail(strict=True, reason="A function is not looked into.")),
+        ("request", True),
+        ("closure", True),
     ],
 )
-def test_immediate_retry_writes_through_a_helper_that_a_hook_has_built(shop, registered, where, is_edited):
+def test_rerun_writes_through_a_helper_that_a_hook_has_built(shop, registered, where, is_edited):
     assert run_to_completion(shop, shop.pack, Basket(), where, is_edited, serializer="json") == ["['tea']"]
 
 
 @pytest.mark.parametrize("path", ["unchanged", "edited"])
-def test_immediate_retry_renews_one_argument_and_keeps_those_that_a_hook_holds(shop, registered, path):
+def test_rerun_renews_one_argument_and_keeps_those_that_a_hook_holds(shop, registered, path):
     args = Basket(1, 2), Folder(Path(path)), [Folder(Path("top"))]
     assert run_to_completion(shop, shop.archive, *args, serializer="json") == ["2 True True", "1 True True"]
 
 
-def test_immediate_retry_warns_only_if_it_keeps_an_edited_object_for_a_helper(caplog):
-    call = [basket := Basket()], {}
-    before = take_snapshot(call)
-    call[1]["packer"] = basket.packer
-    renew = plan_renewal(call, before, lambda: ([Basket()], {}))
-    assert (renew(call)[0][0], caplog.text) == (basket, "")
-    basket.lines.append("tea")
-    assert renew(call)[0][0] is basket
-    assert "Create the object in the handler" in caplog.text
-
-
 @pytest.mark.parametrize(
     "edited",
-    ["other", pytest.param("basket", marks=pytest.mark.xfail(strict=True, reason="They look like its own parts."))],
+    ["other", "basket"],
 )
-def test_immediate_retry_keeps_the_constants_that_a_hook_has_attached(shop, registered, edited):
+def test_rerun_keeps_the_constants_that_a_hook_has_attached(shop, registered, edited):
     assert run_to_completion(shop, shop.offer, Basket(), Basket(), edited, serializer="json") == ["True True [1]"]
 
 
 @pytest.mark.parametrize(("serializer", "key"), [("json", 1), ("pickle", 2)])
-def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_loaded(shop, registered, serializer, key):
+def test_rerun_can_append_to_a_relationship_that_a_hook_has_loaded(shop, registered, serializer, key):
     Model.metadata.create_all(shop.state.engine)
     shop.state.sql("INSERT INTO parcels VALUES (:key)", key=key)
     run_to_completion(shop, shop.label, load_parcel(key), serializer=serializer)
@@ -236,11 +220,11 @@ def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_loaded(sho
 @pytest.mark.parametrize(
     ("serializer", "key"),
     [
-        pytest.param("json", 3, marks=pytest.mark.xfail(strict=True, reason="The retry gets the failed run's row.")),
+        ("json", 3),
         ("pickle", 4),
     ],
 )
-def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_passed(shop, registered, serializer, key):
+def test_rerun_can_append_to_a_relationship_that_a_hook_has_passed(shop, registered, serializer, key):
     Model.metadata.create_all(shop.state.engine)
     shop.state.sql("INSERT INTO parcels VALUES (:key)", key=key)
     run_to_completion(shop, shop.label_through_argument, load_parcel(key), serializer=serializer)
@@ -253,10 +237,10 @@ def test_immediate_retry_can_append_to_a_relationship_that_a_hook_has_passed(sho
         ("json", Crate, 1),
         ("pickle", Crate, 2),
         ("json", Pallet, 3),
-        pytest.param("pickle", Pallet, 4, marks=pytest.mark.xfail(strict=True, reason="Its lambda cannot be pickled.")),
+        ("pickle", Pallet, 4),
     ],
 )
-def test_immediate_retry_can_merge_a_row_with_a_keyed_relationship(shop, registered, serializer, kind, key):
+def test_rerun_can_merge_a_row_with_a_keyed_relationship(shop, registered, serializer, kind, key):
     Model.metadata.create_all(shop.state.engine)
     with shop.sessions.begin() as session:
         session.add(Crate(id=key, seals={str(key): Seal(name=str(key))}))
@@ -278,41 +262,27 @@ def insert_van(shop):
     [
         *product(["json", "pickle"], ["depot", "depot.vans", "stops"]),
         ("json", "argument"),
-        pytest.param(
-            "pickle", "argument", marks=pytest.mark.xfail(strict=True, reason="The hook's row refers to the first van.")
-        ),
+        ("pickle", "argument"),
     ],
 )
-def test_immediate_retry_writes_through_a_row_whose_relatives_a_hook_has_loaded(shop, registered, serializer, related):
+def test_rerun_writes_through_a_row_whose_relatives_a_hook_has_loaded(shop, registered, serializer, related):
     key = insert_van(shop)
     run_to_completion(shop, shop.add_stop, load_van(key), related, serializer=serializer)
     assert shop.state.sql("SELECT count(*) FROM stops WHERE van_id = :key", key=key) == [(2,)]
 
 
 @pytest.mark.parametrize("related", ["depot", ""])
-def test_immediate_retry_writes_through_a_row_that_a_hook_holds(shop, registered, related):
+def test_rerun_writes_through_a_row_that_a_hook_holds(shop, registered, related):
     key = insert_van(shop)
     run_to_completion(shop, shop.add_stop_through_request, load_van(key), related, serializer="json")
     assert shop.state.sql("SELECT count(*) FROM stops WHERE van_id = :key", key=key) == [(2,)]
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-def test_immediate_retry_repeats_a_flushed_write_to_a_row_whose_parent_a_hook_has_loaded(shop, registered, serializer):
+def test_rerun_repeats_a_flushed_write_to_a_row_whose_parent_a_hook_has_loaded(shop, registered, serializer):
     key = insert_van(shop)
     run_to_completion(shop, shop.flush_stop, load_van(key), "depot.vans", serializer=serializer)
     assert shop.state.sql("SELECT count(*) FROM stops WHERE van_id = :key", key=key) == [(2,)]
-
-
-@pytest.mark.parametrize(("is_pickled", "state"), [(True, "as they were sent"), (False, "as the failed run has left")])
-def test_immediate_retry_warns_of_rows_that_it_cannot_copy(caplog, is_pickled, state):
-    call = [van := Van(id=1)], {}
-    before = take_snapshot(call)
-    van.stops.append(stop := Stop())
-    stop.add_lock()
-    renew = plan_renewal(call, before, lambda: ([Van(id=1)], {}), is_pickled=is_pickled)
-    assert not caplog.text
-    assert renew(call)[0][0].stops == ([] if is_pickled else [stop])
-    assert state in caplog.text
 
 
 def count_labels_after_a_deadlock(shop):
@@ -322,13 +292,7 @@ def count_labels_after_a_deadlock(shop):
     return until(lambda: shop.notes(job_id), 60)
 
 
-def test_job_completes_after_a_deadlock_although_a_hook_has_expired_its_pickled_row(shop):
-    [written] = count_labels_after_a_deadlock(shop)
-    assert written.startswith("0 in attempt")
-
-
-@pytest.mark.xfail(strict=True, reason="A copy belongs to no session, and decoding again would drop the hook's edits.")
-def test_immediate_retry_can_load_what_a_hook_has_expired_in_a_pickled_row(shop):
+def test_rerun_can_load_what_a_hook_has_expired_in_a_pickled_row(shop):
     assert count_labels_after_a_deadlock(shop) == ["0 in attempt 1"]
 
 
@@ -341,7 +305,7 @@ def test_getstate_does_not_edit_a_client_that_a_hook_has_put_in_an_argument(shop
     assert run_to_completion(shop, shop.mail_basket, Basket()) == ["open"]
 
 
-@pytest.mark.xfail(strict=True, reason="`copy` calls it, to keep the dictionary for an immediate retry.")
+@pytest.mark.xfail(strict=True, reason="`copy` calls it, to keep the dictionary for the hooks.")
 def test_getstate_does_not_edit_a_subclass_of_dict(shop):
     assert run_to_completion(shop, shop.mail, Basket(), MailerSettings()) == ["open"]
 
@@ -354,29 +318,6 @@ def test_sender_is_not_warned_of_a_uuid_that_kombu_writes_as_text(shop, register
     json.register_type(UUID, None, str)
     assert run_to_completion(shop, shop.look_up, key := uuid4(), serializer="json") == [str(key)]
     assert "takes key: str" not in caplog.text
-
-
-class Wrapper:
-    """It can be pickled, but loading it recurses."""
-
-    def __init__(self, data):
-        self._data = data
-
-    def __getattr__(self, name):
-        try:
-            return self._data[name]
-        except KeyError:
-            raise AttributeError(name) from None
-
-
-def test_edited_argument_that_cannot_be_loaded_is_shared():
-    """Only a pool that does not fork can run such a job."""
-    call = [], {"order": {"item": Wrapper({"name": "tea"})}}
-    before = take_snapshot(call)
-    call[1]["order"]["tenant"] = "acme"
-    renew = plan_renewal(call, before, lambda: ([], {"order": {"item": Wrapper({"name": "tea"})}}))
-    order = renew(call)[1]["order"]
-    assert (order["item"].name, order["tenant"]) == ("tea", "acme")
 
 
 @pytest.mark.parametrize("wrap", [lambda step: step, lambda step: [group(step, step.clone())]], ids=["link", "group"])
