@@ -1,11 +1,11 @@
-"""Write the tables of patches into the reference: `python -m tests.project.patch_tables`."""
+"""Write the tables of patches into PATCHES.md: `python -m tests.project.patch_tables`."""
 
 import re
 
 from harness.ops.checks.patches import INSPECTIONS, PATCHES, PRIVATE_NAMES
 from tests.rigs.workers import ROOT
 
-PAGE = ROOT / "docs" / "reference" / "patches.md"
+PAGE = ROOT / "PATCHES.md"
 
 
 def build_table(head, rows):

@@ -39,7 +39,7 @@ def test_every_module_that_inspects_is_in_the_manual():
     package = ROOT / "harness"
     found = {file.relative_to(package).as_posix() for file in package.rglob("*.py") if inspects(file.read_text())}
     listed = {module for inspection in INSPECTIONS for module in inspection.modules}
-    assert found - listed == set(), "See docs/decisions/0016-no-new-guesses.md and docs/reference/patches.md."
+    assert found - listed == set(), "See docs/decisions/0016-no-new-guesses.md and PATCHES.md."
 
 
 @pytest.mark.parametrize(
