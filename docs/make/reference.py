@@ -4,7 +4,6 @@
 """
 
 import ast
-import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
@@ -30,7 +29,7 @@ from harness.ops.console.api import router
 from harness.ops.metrics import port as metrics_port
 from harness.ops.metrics.collector import MAX_UNKNOWN_CONSUMERS, METRICS
 from harness.ops.metrics.spec import MetricSpec
-from harness.schema.revisions import scripts
+from harness.schema.revisions import OLDEST, scripts
 from harness.schema.tables import tables_of
 from harness.settings import Settings
 from harness.worker.counters import OTHERS
@@ -44,15 +43,6 @@ DIALECT: Any = postgresql.dialect()  # type: ignore[no-untyped-call]
 #: Defaults that differ from the field's own.
 DEFAULTS = {"service": "the app's name", "database_url": "none"}
 TYPE_NAMES = {"float": "duration", "tuple": "list", "Mapping": "dict", "QuietHours": "dict", "NoneType": "None"}
-
-#: Phrases that many migrations' "Locks:" paragraphs repeat, and that the page explains once.
-LOCK_PHRASES = {
-    r"^none on (existing )?tables\.": "none.",
-    r"(?<=SHARE), which blocks? (its|their) writers while [^;.]*": "",
-    r"SHARE if it is small and idle\. Otherwise [^.]* built concurrently": "SHARE if idle",
-    r"(\w+) ACCESS EXCLUSIVE and \1 SHARE ROW EXCLUSIVE": r"\1 ACCESS EXCLUSIVE",
-    r" It only adds a value, so [^.]*\.": "",
-}
 
 #: The tables whose columns the page lists. The others get one line each.
 QUERIED_TABLES = (
@@ -342,27 +332,18 @@ Each table lists the ones that it has. A `consumer` has the form `service/task`,
 {FUNCTIONS}
 ## Migrations
 
-Allow several seconds per million rows for each index build or backfill. A `SHARE` lock blocks the table's writers while
-its indexes are built. *SHARE if idle* means that the lock is taken only if the table is small and idle. Otherwise the
-index is built concurrently, which blocks no worker.
+The newest revision is {migrations[-1].name[:4]}. The previous release's workers can keep running while you migrate
+from {OLDEST}. [`migrate --sql`](../howto/upgrades.md#migrating-with-sql) prints the statements of each revision. Allow
+several seconds per million rows for each index build or backfill.
 
-The newest revision is {migrations[-1].name[:4]}. The revisions that the table omits take no lock that a worker waits
-for. [`migrate --sql`](../howto/upgrades.md#migrating-with-sql) prints the statements of each one.
-
-| Revisions | Locks that workers wait for |
-|---|---|
-{_lines(_lock_rows(migrations))}
+{_lines(_list_locks(migrations))}
 """
 
 
-def _lock_rows(migrations: list[Path]) -> list[str]:
-    """Return a table row for each set of locks, with the migrations that take it."""
-    revisions: dict[str, list[str]] = {}
-    for file in migrations:
-        locks = _read_locks(file)
-        if not locks.startswith("none."):
-            revisions.setdefault(locks, []).append(file.name[:4])
-    return [f"| {', '.join(numbers)} | {locks} |" for locks, numbers in revisions.items()]
+def _list_locks(migrations: list[Path]) -> list[str]:
+    """List the locks of the migrations that may run beside workers."""
+    newer = [file for file in migrations if file.name[:4] > OLDEST]
+    return [f"- Locks of {file.name[:4]}: {_read_locks(file)}" for file in newer]
 
 
 def _read_locks(file: Path) -> str:
@@ -371,10 +352,7 @@ def _read_locks(file: Path) -> str:
     found = [paragraph.removeprefix("Locks: ") for paragraph in paragraphs if paragraph.startswith("Locks: ")]
     if len(found) != 1:
         raise ValueError(f"the docstring of {file.name} needs exactly one paragraph that starts with 'Locks: '")
-    [locks] = found
-    for pattern, short in LOCK_PHRASES.items():
-        locks = re.sub(pattern, short, locks)
-    return locks
+    return found[0]
 
 
 def _table(table: Table, text: str, shared: dict[str, Any]) -> str:

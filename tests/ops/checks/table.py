@@ -1,7 +1,6 @@
 """Generate the table in docs/reference/checks.md: `python -m tests.ops.checks.table`."""
 
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 from harness.ops.checks.finding import AtStartup, Check
@@ -25,25 +24,15 @@ def table() -> str:
     sections = []
     for start in AtStartup:
         checks = [check for check in CHECKS.values() if check.start is start]
-        lines = [
-            f"### {HEADINGS[start]}",
-            "",
-            "| Check | Subject | Result | Consequence and fix |",
-            "|---|---|---|---|",
-        ]
-        lines += [row for check in checks for row in _rows(check)]
-        sections.append("\n".join(lines) + "\n")
+        lines = [f"### {HEADINGS[start]}", "", "| Check | Subject | Consequence |", "|---|---|---|"]
+        sections.append("\n".join([*lines, *map(_row, checks)]) + "\n")
     return "\n".join(sections)
 
 
-def _rows(check: Check) -> Iterator[str]:
-    """Yield one row for each diagnosis. Only the first names the check."""
-    name = f"`{check.name}`"
-    about = _cell(check.about)
-    for answer in check.diagnoses:
-        text = _cell(f"{answer.means} **{answer.do}**")
-        yield f"| {name} | {about} | {answer.verdict} | {text} |"
-        name = about = ""
+def _row(check: Check) -> str:
+    """Render a check with the consequence of each diagnosis. The command prints the fixes."""
+    results = [f"**{diagnosis.verdict}:** {diagnosis.means}" for diagnosis in check.diagnoses]
+    return f"| `{check.name}` | {_cell(check.about)} | {_cell('<br>'.join(results))} |"
 
 
 def _cell(text: str) -> str:
