@@ -44,7 +44,7 @@ DIALECT: Any = postgresql.dialect()  # type: ignore[no-untyped-call]
 DEFAULTS = {"service": "the app's name", "database_url": "none"}
 TYPE_NAMES = {"float": "duration", "tuple": "list", "Mapping": "dict", "QuietHours": "dict", "NoneType": "None"}
 
-#: The tables whose columns the page lists. The others get one line each.
+#: The tables whose columns the page lists. It only names the others.
 QUERIED_TABLES = (
     "processed_jobs",
     "inbox",
@@ -302,7 +302,7 @@ def tables() -> str:
     found = tables_of("core")
     shared = _find_shared(_columns(getattr(found, name)) for name in QUERIED_TABLES)
     parts = [_table(getattr(found, name), TABLES[name], shared) for name in QUERIED_TABLES]
-    others = [f"| `{name}` | {text} |" for name, text in TABLES.items() if name not in QUERIED_TABLES]
+    others = [f"`{name}`" for name in sorted(TABLES) if name not in QUERIED_TABLES]
     migrations = sorted(scripts().glob("versions/[0-9]*.py"))
     return f"""# Schema
 
@@ -324,9 +324,8 @@ Each table lists the ones that it has. A `consumer` has the form `service/task`,
 {_lines(parts)}
 ## Other tables
 
-| Table | Contents |
-|---|---|
-{_lines(others)}
+These hold the harness's working state, and `schema.sql` describes each:
+{", ".join(others)}.
 
 {AUDIT}
 {FUNCTIONS}

@@ -33,12 +33,11 @@ SELECT * FROM core.enqueue(
 ```
 
 The function returns the ID and state. It also accepts `args`, `delay`, `eta`, `expires`, `priority`, `tenant`,
-`ordering_key`, `correlation_id` and `consumer`. A time before 1970 or after 9999-01-01, such as `'infinity'`, is moved
-into that range.
+`ordering_key`, `correlation_id` and `consumer`.
 
 The arguments are [validated](../howto/typing.md#validation) only when the job runs. A known ID fails with SQLSTATE
-23505 if the arguments differ, and with 0A000 if SQL cannot compare them. That happens if they contain a NUL character,
-a number from 10¹⁵ up with a fraction or exponent, or more than 50 levels of nesting.
+23505 if the arguments differ, and with 0A000 if SQL cannot compare them. That happens only with unusual values,
+such as a NUL character.
 
 The role needs these privileges:
 
