@@ -21,7 +21,6 @@ class Role(Enum):
     database = auto()
     cache = auto()
     asyncio = auto()
-    zope = auto()
     library = auto()
 
 
@@ -33,7 +32,6 @@ _ROLES = {
     Role.database: ("sqlalchemy", "django.db.backends", "psycopg", "asyncpg", "pg8000"),
     Role.cache: ("redis", "valkey", "pymemcache", "memcache", "django.core.cache"),
     Role.asyncio: ("asyncio", "asgiref"),
-    Role.zope: ("zope.sqlalchemy", "transaction"),
 }
 
 
@@ -54,10 +52,6 @@ class CallSite:
     functions: set[str] = field(default_factory=set)
     roles: set[Role] = field(default_factory=set)
     libraries: set[Role] = field(default_factory=set)
-
-    def list_lines(self) -> list[str]:
-        """Return the location of each frame."""
-        return [locate(frame.f_code.co_filename, self.lines[frame]) for frame in self.frames]
 
 
 def find_tracer() -> FrameType | None:

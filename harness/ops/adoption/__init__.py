@@ -1,1 +1,1 @@
-"""The adviser behind `harness adopt`: observe tracked tasks, and recommend which to turn into jobs."""
+"""`harness adopt`: observe tracked tasks, and report what they did and what to do next."""

@@ -1,14 +1,11 @@
 """The bootstep that samples the runs of tracked tasks for `harness adopt`."""
 
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from celery import bootsteps
 from celery.concurrency.prefork import TaskPool as PreforkPool
-from sqlalchemy import Engine
 
-from harness.core.errors import ConfigError
 from harness.features.tracking.bootstep import TrackingStep
 from harness.features.tracking.selection import tracked_tasks
 from harness.ops.adoption.observer import Observer, Sampler, observe_engines
@@ -36,7 +33,7 @@ class ObserverStep(bootsteps.Step):
         pool = worker.pool_cls.__module__.rpartition(".")[2]
         tasks = tracked_tasks(harness)
         sampler = Sampler([task.name for task in tasks], map_shared_memory(worker, Sampler.count_bytes(len(tasks))))
-        self.observer = Observer(tasks, collector, pool, _find_job_engine(harness), sampler)
+        self.observer = Observer(tasks, collector, pool, sampler)
         on_spawn(worker, _observe_spawned_process, collector, pool, sampler)
         if not issubclass(worker.pool_cls, PreforkPool):
             observe_engines()  # adding listeners is not safe while other threads use an engine
@@ -44,15 +41,7 @@ class ObserverStep(bootsteps.Step):
 
 
 def _observe_spawned_process(harness: Runtime, collector: Collector, pool: str, sampler: Sampler) -> None:
-    _observers.append(Observer(tracked_tasks(harness), collector, pool, _find_job_engine(harness), sampler))
-
-
-def _find_job_engine(harness: Runtime) -> Engine | None:
-    """Return the engine of `sessions=`, unless that takes a call of the application's code."""
-    with suppress(ConfigError):  # it is bound later
-        if (sessions := harness.adapters.sessions) is not None and not sessions.is_function:
-            return sessions.resolve().bind.engine
-    return None
+    _observers.append(Observer(tracked_tasks(harness), collector, pool, sampler))
 
 
 def _save(collector: Collector, harness: Runtime, is_last: bool) -> None:

@@ -1,6 +1,7 @@
 """Observe the statements, commits and messages of tracked tasks through Celery's, SQLAlchemy's and Django's hooks."""
 
 import functools
+import inspect
 import mmap
 import sys
 import time
@@ -16,12 +17,11 @@ from sqlalchemy import URL, Connection, Engine, event
 from harness.ops.adoption.effects import Wrappers
 from harness.ops.adoption.observation import OBSERVED, Observation
 from harness.ops.adoption.profile import Collector, Profile
-from harness.ops.adoption.source import get_function, get_version
 
 #: A worker observes this many consecutive runs of a task, and after that one in each interval of seconds.
 BURST = 20
 INTERVAL = 1.0
-#: After this many observed runs of one version of a task, the rare interval applies.
+#: After this many observed runs of a task, the rare interval applies.
 WELL_OBSERVED = 100
 RARE_INTERVAL = 600.0
 
@@ -60,9 +60,9 @@ class Sampler:
         return True
 
     def note_stored(self, name: str, profile: Profile) -> None:
-        """Count other workers' runs of the same version. A first burst remains, for changes in the task's helpers."""
+        """Count other workers' runs. A first burst remains, since the task's code may have changed."""
         slot = self._slots[name]
-        self._runs[slot] = max(self._runs[slot], min(profile.version_runs, WELL_OBSERVED - BURST))
+        self._runs[slot] = max(self._runs[slot], min(profile.runs, WELL_OBSERVED - BURST))
 
 
 class Observer:
@@ -73,13 +73,11 @@ class Observer:
         tasks: Iterable[Any],
         collector: Collector,
         pool: str = "prefork",
-        job_engine: Engine | None = None,
         sampler: Sampler | None = None,
     ) -> None:
         self.collector = collector
         self._pool = pool
-        self._job_engine = job_engine
-        self._functions = {task.name: get_function(task) for task in tasks}
+        self._functions = {task.name: _name_function(task) for task in tasks}
         self._wrappers = Wrappers()
         self._sampler = sampler or Sampler(self._functions)
         collector.on_stored = self._sampler.note_stored
@@ -94,9 +92,7 @@ class Observer:
         observe_engines()
         _observe_django()
         self._wrappers.acquire()
-        function = self._functions[task.name]
-        names = (function.__module__ or "", function.__code__.co_name) if function else ()
-        OBSERVED.set(Observation(task.request, *names, job_engine=self._job_engine))
+        OBSERVED.set(Observation(task.request, *self._functions[task.name]))
 
     def _finish(self, task: Any, state: str | None = None, **_: Any) -> None:
         if (observation := OBSERVED.get()) is not None and observation.request is task.request:
@@ -108,13 +104,19 @@ class Observer:
             profile.expiring = int(task.request.expires is not None)
             profile.pools = [self._pool]
             profile.logged_errors *= state == states.SUCCESS
-            profile.version = get_version(self._functions[task.name])
-            profile.version_runs = 1
             self.collector.send(task.name, profile)
 
 
+def _name_function(task: Any) -> tuple[str, str]:
+    """Return the module and the name that the frames of a task's function have, or empty strings."""
+    function = inspect.unwrap(task.run, stop=lambda wrapper: not inspect.isroutine(wrapper))
+    if not hasattr(function, "__code__"):
+        return "", ""
+    return function.__module__ or "", function.__code__.co_name
+
+
 @functools.lru_cache(64)
-def database_label(url: URL) -> str:
+def _label_database(url: URL) -> str:
     """Identify a database without its credentials."""
     port = f":{url.port}" if url.port not in (None, 5432) else ""
     return f"{url.get_backend_name()}://{url.host or ''}{port}/{url.database or ''}"
@@ -129,8 +131,7 @@ def _on_publish(sender: str, headers: dict[str, Any] | None = None, **_: Any) ->
 def _on_execute(connection: Connection, cursor: Any, statement: str, *_: Any) -> None:
     if (observation := OBSERVED.get()) is not None:
         autocommit = getattr(connection.connection.dbapi_connection, "autocommit", False) is True
-        observation.used_engine(connection.engine)
-        observation.executed(connection, database_label(connection.engine.url), statement, autocommit=autocommit)
+        observation.executed(connection, _label_database(connection.engine.url), statement, autocommit=autocommit)
 
 
 def _on_commit(connection: Connection) -> None:

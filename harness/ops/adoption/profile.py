@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from enum import StrEnum, auto
 from typing import Any, Self
 
 from harness.features.tracking.queries import TrackedTasks
@@ -25,105 +24,60 @@ SAVE_INTERVAL = 15.0
 MAX_NAMES = 20
 
 
-class Trait(StrEnum):
-    """A property of an observed transaction."""
-
-    autocommit = auto()
-    #: One run committed it more than once.
-    repeated = auto()
-    awaited = auto()
-    #: It updates a column from its own value.
-    increment = auto()
-    #: zope.sqlalchemy's transaction manager committed it.
-    zope = auto()
-
-
 @dataclass
 class Profile:
-    """Totals over the observed runs of one task.
+    """Totals over the observed runs of one task, including those of its earlier code.
 
     Attributes:
-        commits: Transactions that wrote. In autocommit mode, each writing statement is one.
-        max_commits: The most in one run. It starts over when the task's function is edited, but not when it is moved.
-        max_earlier_commits: `max_commits` before the edit, until a run of the new code has written and succeeded.
         failures: Runs that raised, including those that Celery retried.
-        failures_after_commit: Failed runs that had committed a write.
-        swallowed_errors: Runs that succeeded although one of their statements failed.
-        advisory_locks: Runs that took a session-level advisory lock.
         retries: Runs that Celery retried.
         ignored: Runs that raised `Ignore`.
         expiring: Runs whose message had an expiry time.
-        effects: For each kind of effect outside the transaction, where it occurred.
-        functions: The application's functions that led to a write, as `module:name`.
+        commits: Transactions that wrote. In autocommit mode, each writing statement is one.
+        max_commits: The most in one run.
+        writes: The verb and table of each committed write, such as `INSERT orders`.
+        failures_after_commit: Failed runs that had committed a write.
+        swallowed_errors: Runs that succeeded although one of their statements failed.
         logged_errors: Runs that logged an exception at ERROR and then succeeded.
-        version: Identifies the task's code. The following fields start over when it changes.
-        version_runs: The observed runs of this version.
-        writing_runs: Runs that committed a write and succeeded.
-        transactions: For the location of each commit, its statements and its `Trait`s.
-        sites: For the same locations, the `Site` of the task's line that led there.
-        busy_lines: The task's lines that also send a task or have an effect outside the transaction.
+        advisory_locks: Runs that took a session-level advisory lock.
+        effects: For each kind of effect outside the transaction, where it occurred.
         pools: The worker pools that have run the task.
-        engines: The SQLAlchemy engines that it used: `sessions` for the one that jobs run on, and `other`.
     """
 
     runs: int = 0
     failures: int = 0
-    commits: int = 0
-    max_commits: int = 0
-    failures_after_commit: int = 0
-    swallowed_errors: int = 0
-    advisory_locks: int = 0
-    sends: int = 0
-    seconds: float = 0.0
-    max_seconds: float = 0.0
-    sent_tasks: list[str] = field(default_factory=list)
-    databases: list[str] = field(default_factory=list)
     retries: int = 0
     ignored: int = 0
     expiring: int = 0
-    effects: dict[str, list[str]] = field(default_factory=dict)
-    functions: list[str] = field(default_factory=list)
-    version: str = ""
-    writing_runs: int = 0
-    transactions: dict[str, list[str]] = field(default_factory=dict)
+    seconds: float = 0.0
+    max_seconds: float = 0.0
+    commits: int = 0
+    max_commits: int = 0
+    writes: list[str] = field(default_factory=list)
+    databases: list[str] = field(default_factory=list)
+    failures_after_commit: int = 0
+    swallowed_errors: int = 0
     logged_errors: int = 0
-    sites: dict[str, list[str]] = field(default_factory=dict)
-    busy_lines: list[str] = field(default_factory=list)
+    advisory_locks: int = 0
+    sends: int = 0
+    sent_tasks: list[str] = field(default_factory=list)
+    effects: dict[str, list[str]] = field(default_factory=dict)
     pools: list[str] = field(default_factory=list)
-    version_runs: int = 0
-    engines: list[str] = field(default_factory=list)
-    max_earlier_commits: int = 0
 
     @property
-    def has_several_commits(self) -> bool:
-        """Whether one run has committed more than once."""
-        return max(self.max_commits, self.max_earlier_commits) > 1
+    def uses_django(self) -> bool:
+        """Whether any statement went through Django."""
+        return any(name.startswith("django:") for name in self.databases)
 
     @property
-    def uses_only_django(self) -> bool:
-        """Whether there were statements, and all of them went through Django."""
-        return bool(self.databases) and all(name.startswith("django:") for name in self.databases)
-
-    def is_of_code(self, version: str) -> bool:
-        """Return whether the observed function has the code of `version`, even if it has moved."""
-        return self.version.partition(":")[0] == version.partition(":")[0]
+    def awaits_sqlalchemy(self) -> bool:
+        """Whether it runs a coroutine, and its statements go through SQLAlchemy."""
+        return "coroutine" in self.effects and bool(self.databases) and not self.uses_django
 
     def add(self, values: Mapping[str, Any]) -> Self:
         """Merge the fields of another profile into this one, ignoring those of other releases."""
         own = vars(self)
-        if values.get("version") not in (None, "", self.version):
-            if not self.is_of_code(values["version"]):
-                self.max_earlier_commits = max(self.max_earlier_commits, self.max_commits)
-                self.max_commits = 0
-            self.version = values["version"]
-            self.version_runs = 0
-            self.writing_runs = 0
-            self.transactions = {}
-            self.sites = {}
-            self.busy_lines = []
-            self.pools = []
-            self.engines = []
-        for name in values.keys() & own.keys() - {"version"}:
+        for name in values.keys() & own.keys():
             if isinstance(own[name], list):
                 own[name] = _unite(own[name], values[name])
             elif isinstance(own[name], dict):
@@ -133,8 +87,9 @@ class Profile:
                 own[name] = max(own[name], values[name])
             else:
                 own[name] += values[name]
-        if self.writing_runs:
-            self.max_earlier_commits = 0
+        # Workers of 0.12 store the writes by transaction, among one-word traits.
+        for tags in values.get("transactions", {}).values():
+            self.writes = _unite(self.writes, (tag for tag in tags if " " in tag))
         return self
 
     def merged_with(self, stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -200,17 +155,15 @@ class Collector:
 
 
 def _unite(names: Iterable[str], more: Iterable[str]) -> list[str]:
-    return sorted({*names, *more}, key=lambda name: (" " in name, name))[:MAX_NAMES]  # traits precede statements
+    return sorted({*names, *more})[:MAX_NAMES]
 
 
 def _encode(task: str, values: dict[str, Any]) -> Iterator[bytes]:
     """Yield a profile as one line, or as several if it is long. The counts come last, so that they imply the rest."""
     parts = [values]
     if len(json.dumps([task, values])) >= select.PIPE_BUF:
-        version = {"version": values.get("version", "")}
         parts = [{name: {key: it[key]}} for name, it in values.items() if isinstance(it, dict) for key in it]
         parts += [{name: it} for name, it in values.items() if isinstance(it, list)]
         parts += [{name: it for name, it in values.items() if not isinstance(it, dict | list)}]
-        parts = [part | version for part in parts]
     for part in parts:
         yield json.dumps([task, part]).encode() + b"\n"

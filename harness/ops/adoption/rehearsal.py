@@ -6,11 +6,12 @@ from inspect import Parameter
 from typing import Any
 
 from harness.core.hints import read_signature
-from harness.ops.adoption.profile import Profile, Trait
-from harness.ops.adoption.source import get_function
+from harness.ops.adoption.profile import Profile
+from harness.ops.adoption.steps import calls_out
 
 #: The names that the test uses for itself.
 _OWN_NAMES = ("prepare", "observe", "harness_worker")
+_COUNT_CALLS = "        # Any calls to other services are real. Point them at a mock server, and count them too."
 
 
 def build_rehearsal(name: str, task: Any, observed: Profile) -> list[str]:
@@ -21,10 +22,9 @@ def build_rehearsal(name: str, task: Any, observed: Profile) -> list[str]:
         task: None if this process has not imported it.
         observed: What its runs have done.
     """
-    tags = {tag for tags in observed.transactions.values() for tag in tags}
-    tables = sorted({tag.partition(" ")[2] for tag in tags if not tag.endswith(".once_fences")} - {""})
-    where = f"in {', '.join(tables)}" if tables else "behind"
-    define = "async def" if Trait.awaited in tags else "def"
+    tables = {write.partition(" ")[2] for write in observed.writes if not write.endswith(".once_fences")} - {""}
+    where = f"in {', '.join(sorted(tables))}" if tables else "behind"
+    define = "async def" if observed.awaits_sqlalchemy else "def"
     parameters = _list_required(task)
     names = [it.name for it in parameters]
     passed = [f"{it.name}={it.name}" if it.kind is Parameter.KEYWORD_ONLY else it.name for it in parameters]
@@ -43,6 +43,7 @@ def build_rehearsal(name: str, task: Any, observed: Profile) -> list[str]:
         "",
         f"    {define} observe({', '.join(names if task is not None else passed)}):",
         f"        # Read what that run must leave {where}, without new IDs or times.",
+        *([_COUNT_CALLS] if calls_out(observed) or not observed.runs else []),
         "        return ...",
         "",
         "    harness_worker.rehearse(prepare, observe)",
@@ -63,8 +64,7 @@ def _list_required(task: Any) -> list[Parameter]:
 
 def _build_import(name: str, task: Any, parameters: list[str]) -> tuple[str, str]:
     """Return the statement that imports a task, and the expression that then refers to it."""
-    function = None if task is None else get_function(task)
-    module, variable = (function.__module__, function.__name__) if function else ("", "")
+    module, variable = ("", "") if task is None else (task.__module__, task.__name__)
     if getattr(getattr(sys.modules.get(module), variable, None), "name", None) != name:
         return "from celery import current_app  # also import the task's module", f"current_app.tasks[{name!r}]"
     if variable in (*_OWN_NAMES, *parameters) or variable.startswith("test"):  # pytest would collect the latter

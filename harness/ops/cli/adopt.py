@@ -1,21 +1,14 @@
 """The `adopt` command."""
 
 import textwrap
-from collections.abc import Container
-from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 
 import click
-from sqlalchemy.exc import DBAPIError
 
 from harness.core.text import with_app
-from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.features.tracking.selection import matches, tracked_tasks
-from harness.ops.adoption.choices import Choice
-from harness.ops.adoption.concerns import BLIND_SPOTS, SEES_EARLIER_COMMITS, SEVERAL_COMMITS, STALE_LOCK
-from harness.ops.adoption.observer import database_label
 from harness.ops.adoption.profile import Profile
-from harness.ops.adoption.report import TaskReport, TaskUsage, build_report, build_report_from_profile, rank
+from harness.ops.adoption.report import TaskReport, build_report, rank
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     INDENT,
@@ -27,41 +20,34 @@ from harness.ops.cli.terminal import (
     json_option,
     pluralize,
     write_json,
+    write_line,
 )
 from harness.ops.jobs.schedule import read_stored
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 
-#: The number of tasks that the summary ranks, and that each of its notes names. With these it fits on two screens.
-MAX_RANKED = 8
-MAX_NAMED = 3
-_LEVELS = {
-    "job": "suited to one transaction",
-    "non_atomic": "to promote with atomic=False",
-    "tracked": "to keep tracked for now",
+_EFFECTS = {
+    "network": "calls the network",
+    "subprocess": "starts a process",
+    "concurrency": "uses threads",
+    "cache": "uses a cache or Redis",
+    "file": "changes files",
+    "lock": "locks a file",
+    "coroutine": "runs a coroutine",
+    "on_commit": "uses on_commit",
+    "transaction_control": "controls its transaction",
 }
-_ANSWERS = {"safe_to_repeat": "If it is safe to repeat:", "not_safe_to_repeat": "If it is not safe to repeat:"}
-_QUESTION = "Is the task safe to repeat? Fetching a page usually is. Sending an email or charging a card is not."
-_ALTERNATIVE = "If other processes must see its commits at once, or they must survive a failure:"
-_SEE_DETAILS = "Before you edit a task, read its change and its warnings: celery -A yourapp harness adopt TASK"
-#: The explanation of each suggested option. It is printed once, if any task has that option.
-_OPTIONS = {
-    "atomic": "atomic=False keeps a task's commits. A rerun repeats them, so review the listed writes for once().",
-    "defer_commits": "defer_commits=True makes the task's commit() take effect when the job commits.",
-    "effects": 'effects="external" leaves a dead letter after a crash, instead of repeating what the task has done.',
-    "retry": "retry=() leaves retries to self.retry() and autoretry_for, as on Celery.",
-    "on_expired": 'on_expired="drop" lets a message expire without a dead letter.',
-    "validate": "validate=False passes the arguments on unchecked, as on Celery.",
-}
-STOPS_RECORDING = (
-    " # As a job, it stops leaving dead letters for the errors that it logs (track_swallowed). Raise them."
+_BLIND_SPOTS = (
+    "Branches that no observed run took, such as a retry. Busy tasks are sampled.",
+    "Statements that bypass Django and SQLAlchemy or run in another thread, and writes inside SQL functions.",
+    "Network calls and files of C extensions, such as gRPC.",
+    "Whether a unique key or a check already keeps a second run from writing again.",
+    "Whether senders reuse a task ID. A job would skip the later sends.",
+    "Whether other processes rely on seeing a task's writes before it ends.",
 )
-#: `Unique` must not get the lock's key: it would merge a backlog of jobs whose other arguments differ into one run.
-LOCK_ADVICE = (
-    'Replace a lock with lock="name:{argument}", and remove your own. If other code takes it too, keep it, give it a '
-    "timeout and raise NotReady while it is held. If the task should skip its run while the lock is held, also add "
-    'unique=Unique(while_running="skip"), which drops only jobs with the same arguments. '
-    "Import NotReady and Unique from harness. For a lock with a fixed name, leave out :{argument}."
+_SEE_DETAILS = (
+    "This report knows only the runs that were observed, so rehearse a task before you deploy its change.\n"
+    "For its details and a rehearsal to paste: celery -A yourapp harness adopt TASK"
 )
 
 
@@ -70,215 +56,182 @@ LOCK_ADVICE = (
 @click.option("--all", "show_all", is_flag=True, help="Show every task in full.")
 @json_option
 def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
-    """Show which tracked tasks to turn into jobs.
+    """Show what tracked tasks do, and each one's next step.
 
-    Ranks the tasks that are worth an edit. PATTERN selects tasks by name, such as 'shop.*'. Name a task exactly to see
-    the evidence, the change to make, what follows a duplicate or a crash, the writes that need once(), and a test
-    that rehearses it. The command changes nothing.
+    Ranks the tasks that were seen to write or call out. PATTERN selects tasks by name, such as 'shop.*'. Name a task
+    exactly to see all that was observed, and a test that rehearses it. The command changes nothing.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()
     if not harness.settings.track:
         fail('No tasks are tracked. Use Harness(app, track=["*"]) and let the workers run for a while.')
-    profiles, notes = _load(harness)
-    reports = _build_reports(harness, profiles, patterns or ("*", "!celery.*"))
-    ranked = rank(reports)
-    rest = [report for report in reports if not report.reasons]
+    reports, notes = _build_reports(harness, patterns or ("*", "!celery.*"))
     swallowing = [report.task for report in reports if report.observed and report.observed.logged_errors]
-    notes += _list_notes(harness, reports, swallowing, limit=None if show_all or as_json else MAX_NAMED)
+    notes += _list_notes(harness, reports, swallowing)
     if as_json:
-        found = {"tasks": [asdict(report) for report in reports], "notes": _explain(reports) + notes}
-        write_json(found | {"blind_spots": BLIND_SPOTS, "ranked": [it.task for it in ranked], "swallowing": swallowing})
+        write_json(
+            {
+                "tasks": [asdict(report) | {"repeats": report.repeats} for report in reports],
+                "ranked": [report.task for report in rank(reports)],
+                "unobserved": [report.task for report in reports if report.observed is None],
+                "swallowing": swallowing,
+                "notes": notes,
+                "blind_spots": _BLIND_SPOTS,
+            }
+        )
     elif reports:
-        shown = {it.task: _drop_fallback(it) for it in ranked + rest if show_all or it.task in patterns}
-        _print_ranking(ranked, sum("not_imported" not in report.concerns for report in rest), shown)
-        for report in shown.values():
-            _print_report(report)
-        for note in _explain(list(shown.values())) + notes:
-            echo(note)
-        echo(f"\n{INDENT}".join(["\nThis report cannot see:", *BLIND_SPOTS]) if shown else _SEE_DETAILS)
+        _print(reports, [report for report in reports if show_all or report.task in patterns], notes)
     else:
         echo("No tracked task matches.")
     if not reports:
         click.get_current_context().exit(NO_MATCH)
 
 
-def _build_reports(harness: Runtime, profiles: dict[str, Profile], patterns: tuple[str, ...]) -> list[TaskReport]:
-    """Report on the tracked tasks that match, including those that only workers import."""
-    alias = harness.adapters.django_alias
-    database = database_label(harness.database.url)
-    usage = _read_usage(harness)
-    reports = {
-        task.name: build_report(task, profiles.get(task.name), alias, database, usage.get(task.name))
-        for task in tracked_tasks(harness)
-        if matches(task.name, patterns)
-    }
-    for name in profiles.keys() - harness.app.tasks.keys():
-        if matches(name, patterns) and matches(name, harness.settings.track):
-            reports[name] = build_report_from_profile(name, profiles[name], alias, database)
-    return [_protect(harness, reports[name]) for name in sorted(reports)]
-
-
-def _read_usage(harness: Runtime) -> dict[str, TaskUsage]:
-    """Return by task what the dead letters and beat's schedule show. What cannot be read is left out."""
-    crashes: dict[str, int] = {}
-    with suppress(DatabaseUnavailable, SchemaOutdated, DBAPIError):
-        crashes = current_admin(import_tasks=False).system.count_crashes()
-    periodic = {entry.get("task") for entry in (harness.app.conf.beat_schedule or {}).values()}
-    with suppress(Exception):  # the scheduler's own store may be unavailable
-        periodic |= {entry.task for entry in read_stored(harness.app).values()}
-    return {task: TaskUsage(crashes.get(task, 0), task in periodic) for task in (*crashes, *periodic)}
-
-
-def _protect(harness: Runtime, report: TaskReport) -> TaskReport:
-    """Add a warning to the change of a task whose logged errors a job would no longer record."""
-    if report.choices and matches(report.task, harness.settings.track_swallowed):
-        choices = [replace(choice, change=[*choice.change, STOPS_RECORDING]) for choice in report.choices]
-        return replace(report, change=[*report.change, STOPS_RECORDING] if report.change else [], choices=choices)
-    return report
-
-
-def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
-    """Return the profiles, and notes that apply to all tasks."""
-    try:
-        stored = current_admin(import_tasks=False).system.task_profiles()
-    except SchemaOutdated:
-        return {}, [with_app("Nothing is observed until the tables are up to date: celery -A yourapp harness migrate")]
-    except DatabaseUnavailable:
-        return {}, ["PostgreSQL is unavailable, so this report is based on the source alone."]
+def _build_reports(harness: Runtime, patterns: tuple[str, ...]) -> tuple[list[TaskReport], list[str]]:
+    """Report on the tracked tasks that match, including those that only workers import. Also return any notes."""
+    system = current_admin(import_tasks=False).system
+    stored = system.task_profiles()
     if stored is None:
-        return {}, [with_app(f"This database role may not use the tables of tracked tasks. {GRANT_ADVICE}")]
-    profiles = {task: Profile().add(values) for task, values in stored.items()}
-    return profiles, [] if harness.settings.track_observe else ["No runs are observed: harness_track_observe is off."]
+        fail(with_app(f"This database role may not use the tables of tracked tasks. {GRANT_ADVICE}"))
+    profiles = {name: Profile().add(values) for name, values in stored.items()}
+    crashes = system.count_crashes()
+    tasks = {task.name: task for task in tracked_tasks(harness)}  # finalizes the app, which may add beat entries
+    unimported = {name for name in profiles.keys() - harness.app.tasks.keys() if matches(name, harness.settings.track)}
 
-
-def _list_notes(harness: Runtime, reports: list[TaskReport], swallowing: list[str], limit: int | None) -> list[str]:
-    """Return the findings that concern unranked tasks too. Each names up to `limit` tasks."""
-    unrecorded = [task for task in swallowing if not matches(task, harness.settings.track_swallowed)]
-    unknown = [report.task for report in reports if "not_imported" in report.concerns]
-    committing = [report.task for report in reports if SEES_EARLIER_COMMITS in report.warnings]
     notes = []
-    if unrecorded:
-        names = _name_tasks([repr(task) for task in unrecorded], limit)
-        notes.append(
-            f"Some tasks logged an exception and returned. For dead letters, add them to track_swallowed: [{names}]"
+    periodic = {entry.get("task") for entry in (harness.app.conf.beat_schedule or {}).values()}
+    try:
+        periodic |= {entry.task for entry in read_stored(harness.app).values()}
+    except Exception as error:  # the scheduler's own store may be unavailable
+        notes.append(f"Beat's stored schedule could not be read ({type(error).__name__}). A periodic job needs lock=.")
+
+    reports = [
+        build_report(
+            name,
+            tasks.get(name),
+            profiles.get(name),
+            lost_runs=crashes.get(name, 0),
+            is_periodic=name in periodic,
+            django_alias=harness.adapters.django_alias,
         )
-    if unknown:
-        notes.append(f"Only the profiles of these tasks were read: {_name_tasks(unknown, limit)}.")
-    if committing:
-        notes.append(f"For {_name_tasks(committing, limit)}: {SEVERAL_COMMITS} {SEES_EARLIER_COMMITS}")
+        for name in sorted(tasks.keys() | unimported)
+        if matches(name, patterns)
+    ]
+    return reports, notes
+
+
+def _list_notes(harness: Runtime, reports: list[TaskReport], swallowing: list[str]) -> list[str]:
+    notes = []
+    if not harness.settings.track_observe:
+        notes.append("No runs are observed: harness_track_observe is off.")
+    if unrecorded := [task for task in swallowing if not matches(task, harness.settings.track_swallowed)]:
+        notes.append(
+            f"Some tasks logged an exception and returned. For dead letters, add them to track_swallowed: {unrecorded}"
+        )
+    if unknown := [report.task for report in reports if report.celery is None]:
+        notes.append(
+            f"Only workers know these tasks, so their options were not read: {', '.join(unknown)}. "
+            "Unless one was removed, add its module to the `imports` setting."
+        )
     return notes
 
 
-def _name_tasks(tasks: list[str], limit: int | None) -> str:
-    named = tasks[:limit]
-    return ", ".join(named) + ("" if named == tasks else f" and {len(tasks) - len(named):,} more")
-
-
-def _explain(reports: list[TaskReport]) -> list[str]:
-    """Return what a reader needs to apply these reports."""
-    options = {name for report in reports for each in report.choices for name in report.options | each.options}
-    notes = [text for name, text in _OPTIONS.items() if name in options]
-    if any("own_lock" in report.gains or any(STALE_LOCK in text for text in report.warnings) for report in reports):
-        notes.append(LOCK_ADVICE)
-    promoted = [report for report in reports if report.choices]
-    if any(
-        STOPS_RECORDING in it.choices[0].change
-        or "swallowed_error" in it.concerns
-        or (it.observed or Profile()).logged_errors
-        for it in promoted
-    ):
-        notes.append("track_swallowed does not apply to jobs. Let a job raise its error after it has logged it.")
-    if any(each.call for report in reports for each in report.once):
-        notes.append("In the calls of once(), `harness` is your Harness object. Import it from your app's module.")
-    if any("connections[" in (each.call or "") for report in reports for each in report.once):
-        notes.append(
-            "Import `connections` from django.db. Leave once() out unless that alias connects to the database that has "
-            "the harness's tables."
-        )
-    if promoted:
-        check = "Before you deploy, run this. With a job, workers may refuse to start if it reports a fault: "
-        notes.append(with_app(f"{check}celery -A yourapp harness check"))
-    return notes
-
-
-def _drop_fallback(report: TaskReport) -> TaskReport:
-    """Leave out the case against one transaction where it is offered, and `once()` unless another choice needs it."""
-    if report.level == "job" or not report.is_offered_one_transaction:
-        return report
-    report = replace(report, level="job", options={}, concerns={})
-    if len(report.choices) > 1 or (report.observed and report.observed.has_several_commits):
-        return report
-    return replace(report, external_reason="", once=[])
-
-
-def _print_ranking(ranked: list[TaskReport], others: int, shown: Container[str]) -> None:
-    """Print the first tasks with their main gain, and those that are `shown` in full with every gain."""
+def _print(reports: list[TaskReport], shown: list[TaskReport], notes: list[str]) -> None:
+    """Print every task in short, those that are `shown` in full, and then the explanation of their steps."""
+    ranked = rank(reports)
     if ranked:
-        echo(f"{pluralize(len(ranked), 'task')} worth an edit:")
+        echo("Seen to write or call out, with those that can repeat first:")
     for number, report in enumerate(ranked, 1):
-        if number <= MAX_RANKED or report.task in shown:
-            gains = list(report.reasons.values())
-            echo(f"{number:>2}. {report.task}")
-            echo(textwrap.indent("\n".join(gains) if report.task in shown else gains[0], INDENT))
-    if more := sum(report.task not in shown for report in ranked[MAX_RANKED:]):
-        echo(f"--all shows {more:,} more, with less to gain.")
-    if others:
-        echo(f"{pluralize(others, 'other task' if ranked else 'task')} can stay tracked. --all shows every task.")
+        write_line(f"{number:>2}. {report.task}")
+        write_line(f"{INDENT}{'; '.join(_summarize(report))}")
+        write_line(f"{INDENT}next ({report.step.name}): {report.step.action}")
+    rest = [report for report in reports if report not in ranked]
+    _print_names("Not seen to write or call out, so leave them tracked:", [it for it in rest if it.observed])
+    _print_names("Not seen to finish a run, so let them run or rehearse them:", [it for it in rest if not it.observed])
+    for report in shown:
+        _print_report(report)
+    for step in {report.step.name: report.step for report in ranked + shown}.values():
+        echo("\n" + textwrap.fill(f"{step.name}: {step.explanation}", 100, subsequent_indent=INDENT))
+        echo(f"{INDENT}See {step.page}")
     echo()
+    for note in notes:
+        write_line(note)
+    echo(f"\n{INDENT}".join(["This report cannot see:", *_BLIND_SPOTS]) if shown else _SEE_DETAILS)
+
+
+def _print_names(title: str, reports: list[TaskReport]) -> None:
+    if reports:
+        echo(f"\n{title}")
+    for report in reports:
+        lost = f" ({pluralize(report.lost_runs, 'lost run')})" if report.lost_runs else ""
+        write_line(f"{INDENT}{report.task}{lost}")
+
+
+def _summarize(report: TaskReport) -> list[str]:
+    """Return the facts that decide a task's rank and step."""
+    observed = report.observed or Profile()
+    facts = [pluralize(observed.runs, "run")]
+    if report.lost_runs:
+        facts.append(pluralize(report.lost_runs, "lost run"))
+    if observed.commits:
+        facts.append(", ".join(observed.writes) or "writes")
+    facts += [text for kind, text in _EFFECTS.items() if kind in observed.effects]
+    if observed.failures_after_commit:
+        facts.append("has failed after a commit")
+    if observed.sends:
+        facts.append("sends tasks")
+    if report.repeats:
+        facts.append(f"can repeat through {', '.join(report.repeats)}")
+    return facts
 
 
 def _print_report(report: TaskReport) -> None:
-    first_hints = {hint.kind: hint for hint in reversed(report.source)}
-    is_blocked = report.level == "tracked" and "several_commits" not in report.concerns
-    once = [line for it in report.once for line in (f"{it.location}: {', '.join(it.statements)}", f"  {it.advice}")]
-    has_several_commits = report.observed is not None and report.observed.has_several_commits
-    if once and report.is_offered_one_transaction and not has_several_commits:
-        once.insert(0, "Only with atomic=False:")
     sections = {
-        "observed": _describe(report.observed) if report.observed else ["no runs"],
-        "source": [f"{kind.replace('_', ' ')}: {it.code} at {it.location}" for kind, it in sorted(first_hints.items())],
-        "first" if is_blocked else "because": list(report.concerns.values()),
-        "external": [report.external_reason] if report.external_reason else [],
-        "warning": report.warnings,
-        "change": _describe_choices(report.choices),
-        "commits" if has_several_commits else "once": once,
+        "observed": _describe_runs(report.observed) if report.observed else ["no finished run"],
+        "lost": [pluralize(report.lost_runs, "crashed dead letter")] if report.lost_runs else [],
+        "celery": _describe_options(report),
+        "next": [f"({report.step.name}) {report.step.action}"],
         "rehearse": report.rehearsal,
     }
-    verdict = _LEVELS[report.level] if report.reasons or report.level == "tracked" else "can stay tracked"
-    echo(f"{report.task} ({report.location or 'no source'}): {verdict}")
+    echo()
+    write_line(report.task)
     for title, lines in sections.items():
         for number, line in enumerate(lines):
-            echo(f"{INDENT}{'' if number else title:<10}{line}".rstrip())
-    echo()
+            write_line(f"{INDENT}{'' if number else title:<10}{line}".rstrip())
 
 
-def _describe_choices(choices: list[Choice]) -> list[str]:
-    if len(choices) == 1:
-        return [*choices[0].change, *choices[0].outcomes.values()]
-    if choices and choices[0].name == "one_transaction":
-        alternatives = [f"  {line}" for line in _describe_choices(choices[1:])]
-        return [*_describe_choices(choices[:1]), _ALTERNATIVE, *alternatives]
-    lines = [_QUESTION] if choices else []
-    for choice in choices:
-        lines += [_ANSWERS[choice.name], *(f"  {line}" for line in _describe_choices([choice]))]
+def _describe_options(report: TaskReport) -> list[str]:
+    lines = ["unknown options"]
+    if options := report.celery:
+        errors = ", ".join(options.autoretry_for)
+        lines = [f"acks_late={options.acks_late}, autoretry_for=({errors}), max_retries={options.max_retries}"]
+    if report.is_periodic:
+        lines.append("in the beat schedule")
     return lines
 
 
-def _describe(profile: Profile) -> list[str]:
+def _describe_runs(profile: Profile) -> list[str]:
     runs = max(profile.runs, 1)  # a busy worker may drop the counts of a long profile
     lines = [
         f"{pluralize(runs, 'run')}, {profile.seconds / runs:,.2f} s on average, {profile.max_seconds:,.2f} s at most",
-        f"commits per run: {profile.commits / runs:,.1f} on average, {profile.max_commits:,} at most in this version",
+        f"{pluralize(profile.commits, 'commit')}, at most {profile.max_commits:,} in one run",
     ]
-    if profile.failures:
-        lines.append(
-            f"{pluralize(profile.failures, 'failure')}, {profile.failures_after_commit} after committing a write"
-        )
-    if profile.logged_errors:
-        lines.append(f"{pluralize(profile.logged_errors, 'run')} logged an exception and returned")
-    if profile.sends:
-        lines.append(f"sends per run: {profile.sends / runs:,.1f} ({', '.join(profile.sent_tasks)})")
-    if profile.databases:
-        lines.append(f"databases: {', '.join(profile.databases)}")
-    return lines + [f"{kind.replace('_', ' ')}: at {places[0]}" for kind, places in sorted(profile.effects.items())]
+    names = {
+        "writes": profile.writes,
+        "databases": profile.databases,
+        "sends": profile.sent_tasks,
+        "pools": profile.pools,
+    }
+    lines += [f"{title}: {', '.join(found)}" for title, found in names.items() if found]
+    lines += [f"{text} at {profile.effects[kind][0]}" for kind, text in _EFFECTS.items() if kind in profile.effects]
+    counts = {
+        "failed": profile.failures,
+        "failed after committing a write": profile.failures_after_commit,
+        "retried": profile.retries,
+        "raised Ignore": profile.ignored,
+        "logged an exception and returned": profile.logged_errors,
+        "returned after a failed statement": profile.swallowed_errors,
+        "took an advisory lock": profile.advisory_locks,
+        "had an expiry time": profile.expiring,
+    }
+    return lines + [f"{pluralize(count, 'run')} {text}" for text, count in counts.items() if count]

@@ -1,14 +1,11 @@
-"""A Django and SQLAlchemy application whose tasks depend on their commits in ways that their source hides."""
+"""A Django and SQLAlchemy application with a task for each thing that a worker observes."""
 
 import asyncio
-import functools
 import json
 import logging
 import os
-import signal
 import socket
-from contextlib import contextmanager, suppress
-from operator import methodcaller
+from contextlib import suppress
 from pathlib import Path
 
 from celery import Celery, Task, current_task, signals
@@ -35,24 +32,9 @@ app.conf.update(worker_lost_wait=0.5, **json.loads(os.environ["TEST_SETTINGS"]))
 harness = Harness(app, database="django", track=["*"])
 
 
-def call(target, method, *args):
-    """Call a method in a way that the source does not reveal."""
-    return methodcaller(method, *args)(target)
-
-
 def write(note="row"):
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO ledger (job_id, note) VALUES (%s, %s)", [current_task.request.id, note])
-
-
-def fail_if_asked():
-    """Raise or die the first time that the task gets here, if its ID says so."""
-    task_id = current_task.request.id
-    if task_id.startswith(("error", "kill")) and not (FOLDER / f"seen-{task_id}").exists():
-        call(FOLDER / f"seen-{task_id}", "touch")
-        if task_id.startswith("kill"):
-            os.kill(os.getpid(), signal.SIGKILL)
-        int("injected")
 
 
 @signals.task_prerun.connect
@@ -72,7 +54,6 @@ class AuditedTask(Task):
 @app.task(name="transfer")
 def transfer():
     write("debit")
-    fail_if_asked()
     write("credit")
 
 
@@ -86,42 +67,33 @@ def consume():
     upload = FOLDER / f"upload-{current_task.request.id}"
     with transaction.atomic():
         write(upload.read_text())
-    call(upload, "unlink")
-    fail_if_asked()
+    upload.unlink()
 
 
 @app.task(name="invalidate")
 def invalidate():
     write()
-    call(store, "exists", "key")
-
-
-@app.task(name="notify", acks_late=False)
-def notify():
-    write()
-    fail_if_asked()
+    store.exists("key")
 
 
 @app.task(name="call_api")
 def call_api():
-    with call(socket, "create_server", ("127.0.0.1", 0)) as server:
-        call(socket, "create_connection", server.getsockname()).close()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        socket.create_connection(server.getsockname()).close()
     write()
-    fail_if_asked()
 
 
 @app.task(name="convert")
 def convert():
     write()
-    call(os, "system", "true")
+    os.system("true")
 
 
 @app.task(name="announce")
 def announce():
     with transaction.atomic():
         write()
-        call(transaction, "on_commit", lambda: write("event"))
-    fail_if_asked()
+        transaction.on_commit(lambda: write("event"))
 
 
 @app.task(name="mixed")
@@ -139,11 +111,9 @@ def mixed():
 
 @app.task(name="import_rows")
 def import_rows():
-    for number in (0, 1, 2):
+    for _ in range(3):
         with Session(engine) as db, db.begin():
             db.execute(text("INSERT INTO ledger (job_id) VALUES (:id)"), {"id": current_task.request.id})
-        if number == 1:
-            fail_if_asked()
 
 
 async def save(task_id):
@@ -154,7 +124,6 @@ async def save(task_id):
 @app.task(name="save_async")
 def save_async():
     asyncio.run(save(current_task.request.id))
-    fail_if_asked()
 
 
 class AsyncTask(Task):
@@ -165,70 +134,6 @@ class AsyncTask(Task):
 @app.task(name="async_by_base", base=AsyncTask, bind=True)
 async def async_by_base(self):
     await save(self.request.id)
-
-
-def synchronous(function):
-    @functools.wraps(function)
-    def run(*args, **kwargs):
-        return asyncio.run(function(*args, **kwargs))
-
-    return run
-
-
-@app.task(name="async_by_decorator")
-@synchronous
-async def async_by_decorator():
-    async with AsyncSession(async_engine) as session, session.begin():
-        if await harness.once(session, "save"):
-            await session.execute(text("INSERT INTO ledger (job_id) VALUES (:id)"), {"id": current_task.request.id})
-    fail_if_asked()
-
-
-@app.task(name="guarded")
-def guarded():
-    for number in range(3):
-        with transaction.atomic():
-            if harness.once(f"row:{number}"):
-                write()
-        if number == 1:
-            fail_if_asked()
-
-
-@contextmanager
-def tenant_transaction():
-    for attempt in range(1):  # noqa: B007
-        with transaction.atomic():
-            yield
-
-
-def write_for_tenant(note):
-    with tenant_transaction():
-        write(note)
-
-
-@app.task(name="drain", acks_late=True)
-def drain():
-    """Move a backlog, of which the observed run has only one batch."""
-    backlog = int(current_task.request.id == "backlog-drain") * 2 + 1
-    while True:
-        write_for_tenant("batch")
-        if not (backlog := backlog - 1):
-            break
-
-
-@app.task(name="bill", autoretry_for=(ValueError,), default_retry_delay=0)
-def bill():
-    write_for_tenant("invoice")
-    for line in ["a"] if current_task.request.id == "bill" else ["a", "b", "c"]:
-        write_for_tenant(line)
-        fail_if_asked()
-
-
-@app.task(name="invoice")
-def invoice():
-    write_for_tenant("invoice")
-    call(store, "exists", "key")
-    fail_if_asked()
 
 
 class RecordedTask(Task):

@@ -12,6 +12,7 @@ from django.conf import settings
 from django.db import connection, transaction
 from sqlalchemy import make_url
 
+from harness.ops.adoption.observation import Observation
 from harness.ops.adoption.observer import Observer
 
 
@@ -20,7 +21,7 @@ def save_progress():
     cursor = connection.cursor()
     cursor.execute("INSERT INTO notes VALUES ('item')")
     try:
-        with mock.patch("harness.ops.adoption.observation.find_origin", side_effect=SoftTimeLimitExceeded):
+        with mock.patch.object(Observation, "_add_commit", side_effect=SoftTimeLimitExceeded):
             transaction.commit()
     except SoftTimeLimitExceeded:
         cursor.execute("INSERT INTO notes VALUES ('stopped')")

@@ -1,490 +1,324 @@
-"""`harness adopt`: observations, source hints and the suggested change."""
+"""`harness adopt` reports what was observed, ranks the tasks and gives each one next step."""
 
-import asyncio
-import fcntl
-import os
-import smtplib
-import subprocess
-import threading
-from urllib.request import urlopen
+import json
+import socket
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
-from celery import Celery, Task
-from celery.exceptions import Ignore
-from sqlalchemy import NullPool, create_engine, event, text
-from sqlalchemy.orm import Session
+from celery import Celery, signals
+from celery.app.trace import build_tracer
+from click.testing import CliRunner
+from sqlalchemy import create_engine, text
 
 from harness import Harness
 from harness.core.errors import ConfigError
-from harness.ops.adoption import observer, source
-from harness.ops.adoption.observation import OBSERVED, Observation
-from harness.ops.adoption.profile import Collector, Profile
-from harness.ops.adoption.report import build_report
+from harness.db.errors import DatabaseUnavailable
+from harness.ops.adoption.observer import Observer
+from harness.ops.adoption.profile import Profile
 from harness.ops.cli import adopt
 from harness.runtime import Runtime
-
-app = Celery("adopt", set_as_current=False)
-
-
-class TenantTask(Task):
-    pass
-
-
-class ChargeTask(Task):
-    acks_late = False
-
-
-SHARED = {"shared": False, "acks_late": False}
-
-
-@app.task(name="credit", base=TenantTask, shared=False, acks_late=True)
-def credit(db, points: int):
-    db.commit()
-
-
-@app.task(name="debit", shared=False)
-def debit(row):
-    row.save()
-
-
-@app.task(name="charge", shared=False, acks_late=False)
-def charge(row):
-    row.save()
-
-
-@app.task(name="charge_by_base", shared=False, base=ChargeTask)
-def charge_by_base(row):
-    row.save()
-
-
-@app.task(name="charge_by_options", **SHARED)
-def charge_by_options(row):
-    row.save()
-
-
-@app.task(
-    name="poll",
-    shared=False,
-    bind=True,
-    expires=60,
-    countdown=5,
-    ignore_results=True,
-    acks_late=True,
-    reject_on_worker_lost=False,
-)
-def poll(self):
-    raise self.retry()
-
-
-def observed(name, **more):
-    """Return the profile of a run that made one write through Django."""
-    version = source.get_version(source.get_function(app.tasks[name]))
-    values = {"runs": 1, "commits": 1, "writing_runs": 1, "databases": ["django:default"], "version": version}
-    return Profile(**values | more)
-
-
-def promote(report):
-    """Apply a report's change to an empty function, and return the job."""
-    added = [line[1:] for line in report.change if line.startswith("+")]
-    scope = globals() | {"app": Celery("promoted", set_as_current=False)}
-    exec("\n".join([*added, "def handler(*args): ..."]), scope)
-    job = scope["app"].tasks[report.task]
-    assert (job.is_job, job.refusal) == (True, None)
-    return job
-
-
-def fetch(url):
-    return urlopen(url)
-
-
-def through_helper(url):
-    fetch(url)
-
-
-def mails():
-    smtplib.SMTP("localhost")
-
-
-def imports_locally(url):
-    from requests import post as send
-
-    send(url)
-
-
-def locks(redis):
-    with redis.lock("secret-key"):
-        pass
-
-
-def locks_by_hand(redis):
-    redis.set("secret-key", 1, nx=True)
-
-
-class Invoice:
-    def settle_invoice(self, redis):
-        locks(redis)
-
-
-def through_method(invoice):
-    invoice.settle_invoice(None)
-
-
-def loops(rows):
-    for row in rows:
-        row.save()
-
-
-def swallows(row):
-    try:
-        row.save()
-    except KeyError:
-        return
-
-
-def records_failure(row):
-    try:
-        row.check()
-    except KeyError:
-        row.save()
-        raise
-
-
-def retries_after_write(self, rows):
-    rows.update(state="waiting")
-    self.retry()
-
-
-HANDLERS = {"fetch": fetch}
-
-
-def dispatches(kind):
-    HANDLERS[kind]("url")
-
-
-def looks_up(plugin, name):
-    handler = getattr(plugin, name)
-    handler()
-
-
-def defers(transaction):
-    transaction.on_commit(mails)
-
-
-def deletes(path):
-    os.remove(path)
-
-
-def converts(path):
-    subprocess.run(["convert", path])
-
-
-def runs_coroutine(coroutine):
-    asyncio.run(coroutine)
-
-
-def pages(self, page):
-    self.retry(args=[page + 1])
-
-
-def replaces(self):
-    self.replace(None)
-
-
-def ignores():
-    raise Ignore
-
-
-def takes_session(session: Session): ...
-
-
-def harmless(user, values):
-    user.unblock_user(user.wall_clock())
-    for value in values:
-        values.update(value)
-    harmless(user, [])
-
-
-@pytest.mark.parametrize(
-    ("function", "concerns"),
-    [
-        (through_helper, ["network"]),
-        (mails, ["network"]),
-        (imports_locally, ["network"]),
-        (locks, ["lock", "cache"]),
-        (locks_by_hand, ["lock", "cache"]),
-        (loops, ["write_in_loop"]),
-        (swallows, ["swallowed_error"]),
-        (records_failure, ["write_then_raise"]),
-        (retries_after_write, ["write_then_raise"]),
-        (dispatches, ["network", "dynamic_call"]),
-        (looks_up, ["dynamic_call"]),
-        (defers, ["network", "on_commit"]),
-        (deletes, ["file"]),
-        (converts, ["subprocess"]),
-        (runs_coroutine, ["coroutine"]),
-        (pages, ["retry_arguments"]),
-        (ignores, ["ignore"]),
-        (harmless, []),
-    ],
-)
-def test_source_reveals_concerns(function, concerns):
-    report = build_report(app.task(function, shared=False, lazy=False, autoretry_for=(OSError,)), None)
-    assert list(report.concerns) == concerns
-    assert report.status == ("review" if concerns else "unobserved")
-    assert (report.options["atomic"], report.options["retry"]) == ("False", "()")
-    assert "secret-key" not in repr(report)
-
-
-def test_task_that_sends_through_another_app_needs_review():
-    shared = Celery("worker", set_as_current=False).task(harmless, shared=False, lazy=False)
-    assert list(build_report(shared, Profile(runs=1, sends=1)).concerns) == ["other_app"]
-
-
-@pytest.mark.parametrize(
-    ("function", "options", "concern"),
-    [
-        (replaces, {"bind": True}, "replace"),
-        (takes_session, {}, "injected"),
-        (harmless, {"Request": "tests.rigs.workers:Worker"}, "request"),
-        (harmless, {"countdown": 5}, "option"),
-        (harmless, {"ignore_results": True}, "option"),
-        (harmless, {"policy": "strict"}, "option"),
-    ],
-)
-def test_task_that_a_job_would_reject_stays_tracked(function, options, concern):
-    task = Celery("other", set_as_current=False).task(function, shared=False, lazy=False, **options)
-    report = build_report(task, None)
-    assert (report.level, report.change, list(report.concerns)) == ("tracked", [], [concern])
-
-
-def test_one_transaction_is_recommended_on_evidence():
-    report = build_report(app.tasks["debit"], observed("debit"))
-    assert (report.status, report.level, report.options) == ("ready", "job", {"retry": "()"})
-    promote(report)
-
-
-@pytest.mark.parametrize(
-    ("changes", "concern"),
-    [
-        ({"writing_runs": 0}, "no_evidence"),
-        ({"effects": {"file": ["tasks.py:1"]}}, "file"),
-        ({"pools": ["prefork", "gevent"]}, "gevent"),
-        ({"functions": [f"{__name__}:looks_up"]}, "dynamic_call"),
-        ({"functions": [f"{__name__}:deletes"]}, "file"),
-        ({"databases": ["django:other"]}, "other_connection"),
-        ({"databases": ["postgresql://db/shop"]}, "commit"),
-        ({"transactions": {"tasks.py:1": ["INSERT rows", "repeated"]}}, "write_in_loop"),
-    ],
-)
-def test_doubt_keeps_the_commits(changes, concern):
-    report = build_report(app.tasks["debit"], observed("debit", **changes))
-    assert (report.status, report.level, list(report.concerns)) == ("review", "non_atomic", [concern])
-    assert report.options == {"atomic": "False", "retry": "()"}
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"version": ""},  # earlier releases did not observe network calls
-        {"version": "edited:1"},
-        {"effects": {"concurrency": ["tasks.py:1"]}},
-    ],
-)
-def test_task_whose_effects_may_be_unseen_is_not_rerun(changes):
-    report = build_report(app.tasks["debit"], observed("debit", **changes))
-    assert report.options == {"atomic": "False", "effects": '"external"', "retry": "()"}
-    assert report.external_reason
-
-
-def test_task_on_a_pool_without_jobs_stays_tracked():
-    report = build_report(app.tasks["debit"], observed("debit", pools=["eventlet"]))
-    assert (report.level, list(report.concerns), report.gains) == ("tracked", ["pool"], {})
-
-
-@pytest.mark.parametrize(
-    ("statement", "options", "gains"),
-    [
-        ("INSERT INTO t VALUES (1)", {}, []),
-        ("INSERT INTO t VALUES (1)", {"acks_late": True}, ["writes_twice"]),
-        ("INSERT INTO t VALUES (1) ON CONFLICT DO NOTHING", {"acks_late": True}, []),
-        ('UPDATE "t" SET "n" = ("t"."n" + 1)', {"autoretry_for": (OSError,)}, ["writes_twice"]),
-        ('INSERT INTO t VALUES (1) ON CONFLICT("id") DO UPDATE SET "n" = EXCLUDED."n"', {"acks_late": True}, []),
-        ("INSERT INTO t VALUES (1) ON CONFLICT (id) DO UPDATE SET n = t.n + 1", {"acks_late": True}, ["writes_twice"]),
-        ("UPDATE t SET n = 1 WHERE n = 0", {"autoretry_for": (OSError,)}, []),
-        ("SELECT advisory_lock(1)", {"rate_limit": "5/s"}, ["own_lock", "own_limiter"]),
-    ],
-)
-def test_only_tasks_with_a_gain_are_worth_an_edit(statement, options, gains):
-    observation = Observation(None)
-    observation.executed(object(), "db", statement, autocommit=True)
-    task = Celery("other", set_as_current=False).task(harmless, shared=False, lazy=False, **options)
-    assert list(build_report(task, observation.finish(failed=False)).gains) == gains
-
-
-def imports_in_bulk(rows):
-    with threading.Lock():
-        rows.objects.bulk_create([], ignore_conflicts=True)
-
-
-def test_mutex_and_unobserved_bulk_insert_are_no_gain():
-    assert build_report(app.task(imports_in_bulk, shared=False, lazy=False, acks_late=True), None).gains == {}
-
-
-def cleans_this_host(marker):
-    fcntl.flock(marker, fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-
-def test_file_lock_is_no_gain_but_rules_out_one_transaction():
-    report = build_report(app.task(cleans_this_host, shared=False, lazy=False), None)
-    assert (report.gains, list(report.concerns)) == ({}, ["lock"])
-
-
-def test_observed_file_lock_is_no_gain():
-    report = build_report(app.tasks["debit"], observed("debit", effects={"lock": ["shop.py:1"]}))
-    assert (report.gains, list(report.concerns)) == ({}, ["lock"])
-
-
-def test_method_of_an_unrelated_class_is_no_evidence():
-    report = build_report(app.task(through_method, shared=False, lazy=False, acks_late=True), None)
-    assert (report.source, report.gains) == ([], {})
-
-
-def creates_order(orders):
-    orders.objects.create(total=1)
-
-
-def delegates(orders, redis):
-    creates_order(orders)
-    locks(redis)
-
-
-@pytest.mark.parametrize(("function", "gains"), [(creates_order, ["writes_twice"]), (delegates, [])])
-def test_unobserved_task_is_ranked_only_on_its_own_body(function, gains):
-    assert list(build_report(app.task(function, shared=False, lazy=False, acks_late=True), None).gains) == gains
-
-
-def test_gain_says_what_was_seen():
-    report = build_report(app.tasks["credit"], observed("credit", transactions={"tasks.py:1": ["INSERT orders"]}))
-    assert report.gains["writes_twice"] == "It inserts into orders, and may run twice because it acknowledges late."
-
-
-@pytest.mark.parametrize(
-    ("facts", "version", "calls"),
-    [
-        (["guard=django"], {}, ['harness.once("step-1")']),
-        (["key={row.pk}", "loop=for"], {}, [None]),
-        ([], {}, [None]),  # earlier releases overlooked some loops
-        (["guard=django"], {"version": "edited:1"}, [None]),
-    ],
-)
-def test_only_a_current_observation_gives_a_call(facts, version, calls):
-    site = ["at=tasks.py:1", "database=django:default", *facts]
-    values = {"transactions": {"tasks.py:1": ["INSERT rows"]}, "sites": {"tasks.py:1": site}, "sends": 1, "ignored": 1}
-    assert [it.call for it in build_report(app.tasks["debit"], observed("debit", **values, **version)).once] == calls
-
-
-@pytest.mark.parametrize("template", ["lambda db: db.execute({!r})", "lambda db: db.run(lambda: db.execute({!r}))"])
-def test_editing_a_statement_discards_the_evidence(template):
-    assert len({source.get_version(eval(template.format(sql))) for sql in ("SELECT 1", "VACUUM", "VACUUM")}) == 2
-
-
-def test_report_warns_that_a_job_leaves_no_dead_letter_for_a_swallowed_error():
-    notes = adopt._explain([build_report(app.tasks["debit"], observed("debit", swallowed_errors=1))])
-    assert any("track_swallowed does not apply to jobs" in note for note in notes)
-
-
-def test_one_transaction_needs_the_harness_on_djangos_connection():
-    assert list(build_report(app.tasks["debit"], observed("debit"), None).concerns) == ["no_database"]
-
-
-def test_suggested_change_keeps_the_original_base_and_commits():
-    report = build_report(app.tasks["credit"], observed("credit", databases=["postgresql://db/shop"]))
-    assert report.options == {"atomic": "False", "retry": "()", "validate": "False"}
-    assert isinstance(promote(report), TenantTask)
-
-
-@pytest.mark.parametrize("name", ["charge", "charge_by_base", "charge_by_options"])
-def test_task_that_chose_early_acknowledgement_is_not_rerun(name):
-    report = build_report(app.tasks[name], observed(name))
-    assert list(report.concerns) == ["at_most_once"]
-    assert promote(report).effects == "external"
-
-
-def test_retry_limit_and_expiry_are_preserved():
-    report = build_report(app.tasks["poll"], None)
-    assert report.options == {
-        "atomic": "False",
-        "effects": '"external"',
-        "retry": "()",
-        "max_retries": "3",
-        "on_expired": '"drop"',
-    }
-    assert promote(report).reject_on_worker_lost
-
-
-def test_once_goes_at_the_start_under_zope_sqlalchemy():
-    zope, transaction = pytest.importorskip("zope.sqlalchemy"), pytest.importorskip("transaction")
-    engine, manager = create_engine("sqlite://", poolclass=NullPool), transaction.TransactionManager()
-
-    def quarantine():
-        with Session(engine) as session, manager:
-            zope.register(session, transaction_manager=manager, initial_state="changed")
-            session.execute(text("CREATE TABLE events (id int)"))
-
-    task = app.task(quarantine, shared=False, lazy=False)
-    observation = Observation(None, __name__, "quarantine")
-    for name, listener in observer._ENGINE_LISTENERS.items():
-        event.listen(engine, name, listener)
-    token = OBSERVED.set(observation)
-    quarantine()
-    OBSERVED.reset(token)
+from tests.project.docs.pages import DOCS
+
+WRITES = {"runs": 1, "commits": 1, "max_commits": 1, "writes": ["UPDATE accounts"]}
+DJANGO = WRITES | {"databases": ["django:default"]}
+SQLALCHEMY = WRITES | {"databases": ["postgresql://db/shop"]}
+#: A profile as a worker of 0.12 has stored it.
+RELEASED = {
+    **dict.fromkeys(["failures", "failures_after_commit", "swallowed_errors", "advisory_locks", "sends"], 0),
+    **dict.fromkeys(["retries", "ignored", "expiring", "logged_errors", "max_earlier_commits"], 0),
+    **dict.fromkeys(["runs", "commits", "writing_runs", "version_runs"], 3),
+    "max_commits": 1,
+    "seconds": 0.03,
+    "max_seconds": 0.02,
+    "sent_tasks": [],
+    "databases": ["postgresql://db/shop"],
+    "effects": {},
+    "functions": ["shop:credit"],
+    "version": "5e1f09aa:12",
+    "transactions": {"shop.py:15": ["increment", "UPDATE accounts", "UPSERT totals"]},
+    "sites": {"shop.py:15": ["at=shop.py:14", "database=postgresql://db/shop", "guard=session", "is_open=yes"]},
+    "busy_lines": [],
+    "pools": ["prefork"],
+    "engines": ["sessions"],
+}
+
+
+def credit(account, *, points, note=""): ...
+
+
+class Shop:
+    """An app, and what its workers have stored."""
+
+    def __init__(self, harness):
+        self.harness, self.app = harness, harness.app
+        self.profiles, self.crashes = {}, {}
+
+    def define(self, name, profile=None, function=credit, **options):
+        if profile is not None:
+            self.profiles[name] = profile
+        return self.app.task(function, name=name, shared=False, lazy=False, **options)
+
+    def observe(self, task):
+        """Run a task under Celery's tracer, and store its profile."""
+        profile = Profile()
+        watching = Observer([task], SimpleNamespace(send=lambda _, run: profile.add(vars(run))))
+        try:
+            build_tracer(task.name, task, app=self.app, propagate=True)("id", (), {}, {"id": "id"})
+        finally:
+            signals.task_prerun.disconnect(watching._start)
+            signals.task_postrun.disconnect(watching._finish)
+        self.profiles[task.name] = profile.merged_with({})
+
+    def task_profiles(self):
+        return self.profiles
+
+    def count_crashes(self):
+        return self.crashes
+
+    def adopt(self, *arguments):
+        return CliRunner().invoke(adopt.adopt, arguments, catch_exceptions=False).stdout
+
+    def read(self, name):
+        [task] = [task for task in json.loads(self.adopt("--json"))["tasks"] if task["task"] == name]
+        return task
+
+    def rank(self):
+        return json.loads(self.adopt("--json"))["ranked"]
+
+
+@pytest.fixture
+def shop(monkeypatch):
+    with (
+        Celery("shop", broker="memory://", set_as_current=False) as app,
+        closing(Harness(app, database_url="postgresql://127.0.0.1:1/unused", track=["shop.*"])) as harness,
+    ):
+        shop = Shop(harness)
+        monkeypatch.setattr(adopt, "current_harness", lambda: Runtime.of(app))
+        monkeypatch.setattr(adopt, "current_admin", lambda **_: SimpleNamespace(system=shop))
+        yield shop
+
+
+@pytest.fixture
+def call_bank():
+    with socket.create_server(("127.0.0.1", 0)) as bank:
+
+        def call():
+            socket.create_connection(bank.getsockname()).close()
+
+        yield call
+
+
+@pytest.fixture
+def engine():
+    engine = create_engine("sqlite://")
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE payments (cents int)"))
+    yield engine
     engine.dispose()
-    report = build_report(task, observation.finish(failed=False))
-    [repeatable] = report.once
-    assert (report.level, repeatable.location) == ("non_atomic", report.location)
-    assert "transaction manager" in repeatable.advice
 
 
-def test_long_profile_reaches_the_collector():
-    transactions = {f"{'folder/' * 30}tasks.py:{line}": ["INSERT rows"] for line in range(20)}
-    sent, collector = observed("debit", transactions=transactions, effects={"file": ["tasks.py:1"]}), Collector()
-    collector.send("debit", sent)
-    collector.save(None, force=True)  # without a database, it keeps what it has read
-    assert collector._profiles == {"debit": sent}
+def test_payment_that_retries_every_error_gets_a_question_and_no_decorator(shop, call_bank, engine):
+    def pay(self):
+        try:
+            call_bank()
+            with engine.begin() as connection:
+                connection.execute(text("INSERT INTO payments VALUES (500)"))
+        except Exception:
+            self.retry()
+
+    shop.observe(shop.define("shop.pay", function=pay, bind=True))
+    for printed in (shop.adopt(), shop.adopt("shop.pay"), shop.adopt("--json")):
+        assert "INSERT payments" in printed
+        assert "whether a repeat of its calls does harm" in printed
+        assert "docs/howto/external-effects.md" in printed
+        assert [words for words in ("@harness.job", "JobTask", "effects=", "retry=") if words in printed] == []
+    assert "Point them at a mock server" in shop.adopt("shop.pay")
 
 
-def test_saving_many_profiles_takes_no_more_statements_than_saving_one(database, state):
-    runtime = Runtime.of(Harness(Celery("saver", set_as_current=False), database_url=database).app)
-    collector, statements = Collector(), []
-    event.listen(runtime.shared.database.engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+def test_payout_that_can_repeat_is_first_in_the_default_report(shop, call_bank):
+    for number in range(20):
+        shop.define(f"shop.busy_{number}", DJANGO | {"runs": 1000})
+    shop.observe(shop.define("shop.payout", function=call_bank, acks_late=True, autoretry_for=(Exception,)))
+    printed = shop.adopt()
+    assert " 1. shop.payout\n    1 run; calls the network; can repeat through acks_late, autoretry_for\n" in printed
+    assert "21. shop.busy_" in printed
+    assert "acks_late=True, autoretry_for=(Exception), max_retries=3" in shop.adopt("shop.payout")
 
-    def save(tasks):
-        statements.clear()
-        for number in range(tasks):
-            collector.send(f"task-{number}", Profile(runs=number + 1))
-        collector.save(runtime, force=True)
-        return len(statements)
 
-    save(1)  # the first one also connects
-    assert save(30) == save(1)
-    stored = dict(state.sql("SELECT task, (profile->>'runs')::int FROM core.task_profiles"))
-    assert stored == {f"task-{number}": number + 1 for number in range(30)} | {"task-0": 3}
-    runtime.shared.database.engine.dispose()
+def test_each_django_task_that_writes_gets_its_decorator(shop):
+    names = [f"shop.write_{commits}" for commits in (1, 2, 7, 500)]
+    for name in names:
+        commits = int(name.rpartition("_")[2])
+        shop.define(name, DJANGO | {"commits": commits, "max_commits": commits})
+    assert sorted(shop.rank()) == sorted(names)
+    assert shop.adopt().count("next (django): Make it one transaction: @harness.job\n") == 4
+
+
+def test_task_that_writes_nothing_is_not_ranked_above_those_that_do(shop):
+    writers = [f"shop.write_{number}" for number in range(5)]
+    for name in writers:
+        shop.define(name, DJANGO)
+    idle = {"runs": 1000, "retries": 9, "advisory_locks": 9, "effects": {"cache": ["shop.py:1"]}}
+    shop.define("shop.idle", idle, acks_late=True, rate_limit="1/s")
+    shop.crashes["shop.idle"] = 2
+    assert shop.rank() == writers
+    assert "so leave them tracked:\n    shop.idle (2 lost runs)\n" in shop.adopt()
+
+
+def test_tasks_that_can_repeat_come_first_and_lost_runs_lead_them(shop):
+    shop.define("shop.busy", DJANGO | {"runs": 1000})
+    shop.define("shop.late", DJANGO | {"runs": 5}, acks_late=True)
+    shop.define("shop.automatic", DJANGO | {"runs": 4}, autoretry_for=(OSError,))
+    shop.define("shop.retried", DJANGO | {"runs": 3, "retries": 1})
+    shop.define("shop.sweep", DJANGO | {"runs": 2})
+    shop.app.add_periodic_task(60, shop.app.signature("shop.sweep"))
+    shop.define("shop.killed", DJANGO)
+    shop.crashes["shop.killed"] = 1
+    assert shop.rank() == [f"shop.{name}" for name in ("killed", "late", "automatic", "retried", "sweep", "busy")]
+
+
+def test_tasks_without_a_finished_run_are_listed_separately(shop):
+    shop.define("shop.yearly", acks_late=True)
+    shop.define("shop.killed")
+    shop.crashes["shop.killed"] = 1
+    found = json.loads(shop.adopt("--json"))
+    assert (found["ranked"], found["unobserved"]) == ([], ["shop.killed", "shop.yearly"])
+    assert "rehearse them:\n    shop.killed (1 lost run)\n    shop.yearly\n" in shop.adopt()
+    assert "leave them tracked" not in shop.adopt()
+    assert "Point them at a mock server" in shop.adopt("shop.yearly")
+
+
+def seen(*kinds):
+    return {"effects": {kind: ["shop.py:1"] for kind in kinds}}
 
 
 @pytest.mark.parametrize(
-    ("statement", "commits"),
+    ("profile", "step", "decorator"),
     [
-        ("/* view */ update t set a = 1", 1),
-        ("WITH gone AS (DELETE FROM t RETURNING *) SELECT 1", 1),
-        ("WITH a AS (SELECT 1) SELECT * FROM t FOR UPDATE NOWAIT", 0),
-        ("INSERT INTO django_celery_results_taskresult VALUES (1)", 0),
+        (None, "wait", None),
+        ({"runs": 1, "sends": 1, "databases": ["django:default"]}, "keep", None),
+        (DJANGO, "django", "@harness.job"),
+        (DJANGO | seen("on_commit") | {"sends": 1, "pools": ["thread"]}, "django", "@harness.job"),
+        (SQLALCHEMY, "sqlalchemy", "@harness.job(defer_commits=True)"),
+        (SQLALCHEMY | seen("coroutine"), "async_sqlalchemy", "@harness.job(defer_commits=True)"),
+        (DJANGO | seen("network"), "ask", None),
+        (DJANGO | seen("subprocess"), "ask", None),
+        ({"runs": 1} | seen("concurrency"), "ask", None),
     ],
 )
-def test_only_application_writes_count_as_commits(statement, commits):
-    observation = Observation(None)
-    observation.executed(object(), "db", statement, autocommit=True)
-    assert observation.finish(failed=False).commits == commits
+def test_step_follows_from_the_observed_runs(shop, profile, step, decorator):
+    shop.define("shop.task", profile)
+    found = shop.read("shop.task")["step"]
+    assert (found["name"], found["decorator"]) == (step, decorator)
+    assert found["action"] in shop.adopt("shop.task")
+    assert (DOCS.parent / found["page"]).exists()
+
+
+@pytest.mark.parametrize(
+    ("facts", "named"),
+    [
+        (seen("file"), "files"),
+        (seen("cache"), "a cache or a Redis lock"),
+        (seen("lock"), "its own lock"),
+        ({"advisory_locks": 1}, "its own lock"),
+        (seen("transaction_control"), "its own transaction control"),
+        (seen("coroutine"), "a coroutine under Django"),
+        ({"databases": ["django:default", "postgresql://db/shop"]}, "another connection"),
+        ({"databases": ["django:archive"]}, "another connection"),
+        ({"databases": ["mysql://db/shop"]}, "another connection"),
+        ({"swallowed_errors": 1}, "errors that it catches"),
+        ({"logged_errors": 1}, "errors that it catches"),
+        ({"ignored": 1}, "raising Ignore (it would roll back)"),
+        ({"pools": ["gevent", "prefork"]}, "its pool (gevent needs atomic=False, and eventlet runs no job)"),
+    ],
+)
+def test_task_that_does_more_than_write_gets_no_decorator(shop, facts, named):
+    shop.define("shop.task", DJANGO | facts)
+    printed = shop.adopt()
+    assert f"look up what changes for: {named}.\n" in printed
+    assert "@harness.job" not in printed
+
+
+@pytest.mark.parametrize("name", ["shop.sweep", "shop.sweep{'s}"])
+def test_periodic_task_gets_a_decorator_with_a_lock_that_a_job_accepts(shop, name):
+    shop.define(name, SQLALCHEMY)
+    shop.app.conf.beat_schedule = {"nightly": {"task": name, "schedule": 86400}}
+    decorator = shop.read(name)["step"]["decorator"]
+    assert decorator.startswith("@harness.job(defer_commits=True, lock=")
+    options = eval(decorator.replace("@harness.job", "dict"))
+    assert options["lock"].format() == name
+    assert shop.harness.job(name="promoted", shared=False, **options)(credit).refusal is None
+
+
+def test_periodic_task_that_calls_out_gets_no_decorator(shop):
+    shop.define("shop.renew", DJANGO | seen("network"))
+    shop.app.conf.beat_schedule = {"nightly": {"task": "shop.renew", "schedule": 86400}}
+    assert shop.read("shop.renew")["step"]["decorator"] is None
+    assert "in the beat schedule" in shop.adopt("shop.renew")
+
+
+def test_unreadable_schedule_is_reported(shop, monkeypatch):
+    def refuse(app):
+        raise ConnectionError
+
+    monkeypatch.setattr(adopt, "read_stored", refuse)
+    shop.define("shop.sweep", DJANGO)
+    assert "schedule could not be read (ConnectionError)" in shop.adopt()
+
+
+def test_unavailable_database_is_not_reported_as_tasks_that_have_not_run(shop):
+    def refuse():
+        raise DatabaseUnavailable("down")
+
+    shop.task_profiles = refuse
+    shop.define("shop.credit")
+    with pytest.raises(DatabaseUnavailable):
+        shop.adopt()
+
+
+def test_profile_of_the_last_release_opens_and_takes_new_runs(shop):
+    shop.define("shop.credit", RELEASED)
+    task = shop.read("shop.credit")
+    assert (task["observed"]["writes"], task["step"]["name"]) == (["UPDATE accounts", "UPSERT totals"], "sqlalchemy")
+
+    shop.profiles["shop.credit"] = Profile(runs=1, commits=1, writes=["INSERT audit"]).merged_with(RELEASED)
+    observed = shop.read("shop.credit")["observed"]
+    assert (observed["runs"], observed["writes"]) == (4, ["INSERT audit", "UPDATE accounts", "UPSERT totals"])
+
+
+def test_task_that_only_workers_import_gets_its_step(shop):
+    shop.profiles = {"shop.hidden": DJANGO, "untracked": DJANGO}
+    assert shop.rank() == ["shop.hidden"]
+    printed = shop.adopt("shop.hidden")
+    assert "@harness.job" in printed
+    assert "add its module to the `imports` setting" in printed
+
+
+def test_task_that_logs_its_errors_is_named_for_track_swallowed(shop):
+    shop.define("shop.mail", {"runs": 1, "logged_errors": 1})
+    assert "add them to track_swallowed: ['shop.mail']" in shop.adopt()
+
+
+def test_stored_name_cannot_forge_a_line(shop):
+    shop.profiles["shop.x\n 2. forged"] = DJANGO | {"writes": ["INSERT a\n 3. forged"]}
+    assert [line for line in shop.adopt("--all").splitlines() if line.startswith((" 2.", " 3."))] == []
+
+
+def test_rehearsal_imports_the_task_and_passes_its_required_arguments(shop, monkeypatch):
+    task = shop.define("shop.credit", SQLALCHEMY)
+    monkeypatch.setitem(globals(), "credit", task)
+    scope, rehearsed = {}, []
+    exec("\n".join(shop.read("shop.credit")["rehearsal"]), scope)
+    scope["test_credit_survives_every_fault"](SimpleNamespace(rehearse=lambda *functions: rehearsed.extend(functions)))
+    prepare, observe = rehearsed
+    signature = prepare()
+    assert (signature.task, signature.args, signature.kwargs) == ("shop.credit", (...,), {"points": ...})
+    assert observe(*signature.args, **signature.kwargs) is ...
+
+
+def test_pattern_without_a_match_has_its_own_exit_code(shop):
+    assert CliRunner().invoke(adopt.adopt, ["missing"]).exit_code == 3
 
 
 def test_track_rejects_a_bare_string():

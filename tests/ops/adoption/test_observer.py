@@ -17,12 +17,14 @@ from unittest import mock
 import pytest
 from celery import Celery, signals
 from celery.app.trace import build_tracer
+from celery.backends.base import Backend
 from celery.exceptions import SoftTimeLimitExceeded
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.orm import Session
 
 from harness.db.urls import with_driver
 from harness.ops.adoption import observer
+from harness.ops.adoption.observation import OBSERVED, Observation
 from harness.ops.adoption.observer import BURST, INTERVAL, RARE_INTERVAL, WELL_OBSERVED, Observer, Sampler
 from harness.ops.adoption.profile import Profile
 from tests.rigs.servers import run_sql
@@ -75,11 +77,10 @@ def test_observation_winds_down(clock):
     assert count_samples(sampler, clock, 10 * int(RARE_INTERVAL)) == 10
 
 
-@pytest.mark.parametrize(("version", "samples"), [("old", WELL_OBSERVED), ("new", BURST)])
-def test_new_worker_counts_the_stored_runs_of_its_version(clock, version, samples):
+@pytest.mark.parametrize(("stored", "samples"), [(0, WELL_OBSERVED), (5000, BURST)])
+def test_new_worker_counts_the_stored_runs(clock, stored, samples):
     sampler = Sampler(["task"])
-    stored = Profile(version=version, version_runs=5000).add({"version": "new"})
-    sampler.note_stored("task", stored)
+    sampler.note_stored("task", Profile(runs=stored))
     assert count_samples(sampler, clock, 2 * WELL_OBSERVED) == samples
 
 
@@ -147,6 +148,20 @@ def test_work_for_an_existing_thread_is_observed(tracked):
     assert list(tracked.profiles[0].effects) == ["concurrency"]
 
 
+def update_result(*args, **kwargs):
+    statement = "UPDATE django_celery_results_taskresult SET status = 'PROGRESS'"
+    OBSERVED.get().executed(object(), "django:default", statement, autocommit=True)
+
+
+def test_write_to_the_result_table_counts_only_if_it_is_the_applications(tracked):
+    with Celery(set_as_current=False) as app:
+        backend = Backend(app)
+        backend._store_result = update_result
+        tracked.run(lambda: backend.store_result("id", None, "PROGRESS"))
+    tracked.run(update_result)
+    assert [profile.writes for profile in tracked.profiles] == [[], ["UPDATE django_celery_results_taskresult"]]
+
+
 def test_committed_write_does_not_keep_the_variables_of_its_function(tracked, database):
     def write():
         marker = set()
@@ -164,12 +179,11 @@ def test_committed_write_does_not_keep_the_variables_of_its_function(tracked, da
     assert (is_released, tracked.profiles[0].commits) == (True, 1)
 
 
-@pytest.mark.parametrize("step", ["find_origin", "find_site"])
-def test_soft_time_limit_at_an_observed_commit_leaves_no_transaction_open(tracked, database, step):
+def test_soft_time_limit_at_an_observed_commit_leaves_no_transaction_open(tracked, database):
     def write():
         with Session(engine) as session:
             session.execute(text("INSERT INTO notes VALUES (1)"))
-            with mock.patch(f"harness.ops.adoption.observation.{step}", interrupt):
+            with mock.patch.object(Observation, "_add_commit", interrupt):
                 session.commit()
 
     engine = create_engine(with_driver(database))
@@ -184,7 +198,7 @@ def test_soft_time_limit_at_an_observed_commit_leaves_no_transaction_open(tracke
         rows = connection.scalar(text("SELECT count(*) FROM notes"))
     engine.dispose()
     assert (interrupt.call_count, inherited) == (1, None)
-    assert (outcome is not None, rows) == ((True, 0) if step == "find_origin" else (False, 1))
+    assert (outcome is not None, rows) == (True, 0)
 
 
 @pytest.mark.parametrize("driver", ["psycopg2", "psycopg"])
@@ -194,7 +208,7 @@ def test_soft_time_limit_at_the_commit_of_a_lost_connection_spares_the_next_task
             connection.execute(text("INSERT INTO notes VALUES (1)"))
             pid = connection.scalar(text("SELECT pg_backend_pid()"))
             run_sql(database, "SELECT pg_terminate_backend(%s, 30000)", pid)
-            interrupt = mock.patch("harness.ops.adoption.observation.find_origin", side_effect=SoftTimeLimitExceeded)
+            interrupt = mock.patch.object(Observation, "_add_commit", side_effect=SoftTimeLimitExceeded)
             with interrupt, pytest.raises(SoftTimeLimitExceeded):
                 connection.commit()
 

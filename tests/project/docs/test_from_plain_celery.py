@@ -1,11 +1,10 @@
-"""The migration guide: the shop passes the same tests before and after, and no longer needs its table of keys."""
+"""The migration guide: its jobs pass their rehearsals, and the way to the first one is short."""
 
+import os
 import re
 import tomllib
-from pathlib import Path
 
 import pytest
-from sqlalchemy.engine import make_url
 
 from tests.project.docs.diffs import side
 from tests.project.docs.pages import DOCS, ROOT, Block, blocks, run_tests, save
@@ -13,40 +12,63 @@ from tests.rigs import forked
 from tests.rigs.servers import run_sql
 
 PAGE = DOCS / "howto" / "from-plain-celery.md"
-SHOP_TESTS = """
-import pytest
-from sqlalchemy import text
-
-import shop
-
-shop.app.conf.task_always_eager = True
-shop.app.conf.task_eager_propagates = True
+REHEARSE_THE_SWEEP = """
+from shop import pay_refunds
 
 
-@pytest.fixture(autouse=True)
-def tables():
-    with shop.SessionLocal.begin() as session:
-        session.execute(text("TRUNCATE accounts, payments, payment_keys"))
-        session.execute(text("INSERT INTO accounts VALUES (7, 0)"))
+def test_refund_is_paid_once(harness_worker):
+    def prepare():
+        with SessionLocal.begin() as session:
+            session.execute(text("DELETE FROM refunds; DELETE FROM accounts"))
+            session.execute(text("INSERT INTO accounts VALUES (-1, 0)"))
+            session.execute(text("INSERT INTO refunds (account, points) VALUES (-1, 500)"))
+        return pay_refunds.s()
 
+    def observe():
+        with SessionLocal() as session:
+            return session.scalar(text("SELECT points FROM accounts WHERE id = -1"))
 
-def test_payment_is_booked_once(monkeypatch):
-    monkeypatch.setattr(shop, "mail", lambda account, message: None)
-    shop.payment_came("event-1", 7, 500)
-    shop.payment_came("event-1", 7, 500)
-    with shop.SessionLocal() as session:
-        assert session.scalar(text("SELECT count(*) FROM payments")) == 1
+    harness_worker.rehearse(prepare, observe)
+    assert observe() == 500
 """
-#: Covers what the shop's own test misses by emptying the table.
-SEND_AN_OLD_EVENT = """
-import shop
-shop.app.conf.task_always_eager = True
-shop.mail = print
-shop.payment_came("old-event", 7, 500)
-shop.payment_came("new-event", 7, 500)
-shop.credit_points.delay(7, 4)
-shop.double_points.delay(7)
-"""
+#: The parts of the Django project that the guide does not show.
+DJANGO = {
+    "shop/__init__.py": "from shop.celery import app",
+    "shop/settings.py": """
+import os, dj_database_url
+
+INSTALLED_APPS = ["shop", "harness.contrib.django"]
+DATABASES = {"default": dj_database_url.config()}
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
+CELERY_BROKER_URL = os.environ["CELERY_BROKER_URL"]
+""",
+    "shop/models.py": """
+from django.db import models
+
+class Account(models.Model):
+    points = models.IntegerField(default=0)
+
+    class Meta:
+        db_table = "accounts"
+""",
+    "check.py": """
+import os, pathlib, django, shop
+django.setup()
+
+from harness.testing import Worker
+from shop.models import Account
+from shop.tasks import credit_points
+
+def observe(account, points):
+    return Account.objects.get(id=account).points
+
+(folder := pathlib.Path("worker").resolve()).mkdir()
+servers = {"broker_url": os.environ["CELERY_BROKER_URL"], "database_url": os.environ["DATABASE_URL"]}
+with Worker("shop", folder, service="shop", **servers) as worker:
+    worker.rehearse(lambda: credit_points.s(Account.objects.create().id, 50), observe)
+assert {account.points for account in Account.objects.all()} == {50}
+""",
+}
 
 
 def titled(title: str, language: str) -> list[Block]:
@@ -63,51 +85,38 @@ def test_documented_minimum_versions_match_the_package() -> None:
         assert f"{name} {lowest[package]}" in readme
 
 
-def test_async_example_is_the_task_that_the_faults_are_injected_into() -> None:
-    [block] = titled("metering.py", "diff")
-    assert side(block.text, "-") in (ROOT / "tests/ops/adoption/metering.py").read_text()
+def test_way_to_a_first_rehearsed_job_takes_at_most_5000_words() -> None:
+    pages = [ROOT / "README.md", PAGE, PAGE.with_name("rehearsal.md")]
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 5000
+
+
+def apply_diffs(title: str) -> str:
+    return "\n\n".join(side(block.text, "+") for block in titled(title, "diff"))
+
+
+@pytest.fixture
+def environment(database, redis_url, tmp_path):
+    [schema] = titled("schema.sql", "sql")
+    run_sql(database, schema.text)
+    urls = {"DATABASE_URL": database, "HARNESS_DATABASE_URL": database, "CELERY_BROKER_URL": redis_url}
+    return os.environ | urls | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"}
 
 
 @pytest.mark.process
-def test_migration_guide_works_step_by_step(database: str, tmp_path: Path) -> None:
-    """The old tests pass once on the migrated shop, and repeatedly once they clear the job IDs."""
-    url = make_url(database).set(drivername="postgresql+psycopg2").render_as_string(hide_password=False)
-    environment = {"PATH": "", "DATABASE_URL": url, "PYTHONPATH": str(ROOT)}
+def test_sqlalchemy_jobs_pass_their_rehearsals(environment, database, tmp_path) -> None:
+    environment["DATABASE_URL"] = database.replace("postgresql://", "postgresql+psycopg2://")
+    (tmp_path / "shop.py").write_text(apply_diffs("shop.py"))
+    save(*titled("pytest.ini", "ini"), tmp_path)
+    [tests] = titled("test_shop.py", "python")
+    (tmp_path / "test_shop.py").write_text(tests.text + REHEARSE_THE_SWEEP)
+    done = run_tests("test_shop.py", environment, tmp_path)
+    assert "2 passed" in done.stdout, done.stdout + done.stderr
 
-    def tests_say() -> str:
-        done = run_tests("test_shop.py", environment, tmp_path)
-        return done.stdout + done.stderr
 
-    def sql(title: str) -> None:
-        [block] = titled(title, "sql")
-        run_sql(database, block.text)
-
-    sql("schema.sql")
-    *shop, without_keys = (block.text for block in titled("shop.py", "diff"))
-    [forget_ids] = titled("test_shop.py", "diff")
-    old, new = ("\n\n".join(side(text, sign) for text in shop) for sign in "-+")
-
-    (tmp_path / "test_shop.py").write_text(SHOP_TESTS)
-    (tmp_path / "shop.py").write_text(old)
-    assert "1 passed" in (out := tests_say()), out
-    (tmp_path / "shop.py").write_text(new)
-    assert "1 passed" in (out := tests_say()), out
-    assert "1 failed" in (out := tests_say()), out
-    before, after = (side(forget_ids.text, sign) for sign in "-+")
-    assert before in SHOP_TESTS
-    (tmp_path / "test_shop.py").write_text(SHOP_TESTS.replace(before, after))
-    assert "1 passed" in (out := tests_say()), out
-
-    run_sql(database, "INSERT INTO payment_keys VALUES ('old-event')")
-    [script] = [block for block in blocks(PAGE.with_name("replace.md")) if block.title == "import_keys.py"]
-    save(script, tmp_path)
-    done = forked.celery([script.title], environment, tmp_path)
-    assert done.returncode == 0, done.stderr
-    run_sql(database, "DROP TABLE payment_keys; TRUNCATE payments")
-    assert side(without_keys, "-") in new
-    (tmp_path / "shop.py").write_text(new.replace(side(without_keys, "-"), ""))
-    (tmp_path / "send.py").write_text(SEND_AN_OLD_EVENT)
-    done = forked.celery(["send.py"], environment, tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert run_sql(database, "SELECT account, cents FROM payments") == [(7, 500)]
-    assert run_sql(database, "SELECT points FROM accounts") == [(8,)]
+@pytest.mark.process
+def test_django_job_passes_its_rehearsal(environment, tmp_path) -> None:
+    (tmp_path / "shop").mkdir()
+    for name, text in (DJANGO | {name: apply_diffs(name) for name in ("shop/celery.py", "shop/tasks.py")}).items():
+        (tmp_path / name).write_text(text)
+    done = forked.celery(["check.py"], environment | {"DJANGO_SETTINGS_MODULE": "shop.settings"}, tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
