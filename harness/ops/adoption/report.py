@@ -6,7 +6,7 @@ from typing import Any
 
 from harness.ops.adoption.profile import Profile
 from harness.ops.adoption.rehearsal import build_rehearsal
-from harness.ops.adoption.steps import Step, calls_out, choose_step
+from harness.ops.adoption.steps import Suggestion, calls_out, choose_step
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class TaskReport:
     celery: CeleryOptions | None
     lost_runs: int
     is_periodic: bool
-    step: Step
+    step: Suggestion
     rehearsal: list[str]
 
     @property

@@ -11,70 +11,62 @@ _POOLS = {"prefork", "solo", "thread"}
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class Suggestion:
     """What to do next with a task.
 
     Attributes:
         action: One line, which is printed for each task.
         explanation: The same for every task with a step of this name.
-        page: The page of the manual that has the details.
+        page: The title of the manual's page that the reader needs for this step, if any.
         decorator: The decorator that makes the task a job, or None if the step is not to make it one.
     """
 
     name: str
     action: str
     explanation: str
-    page: str
+    page: str | None = None
     decorator: str | None = None
 
 
-_GUIDE = "docs/howto/from-plain-celery.md"
 _ONE_TRANSACTION = (
     "Replace the task's decorator, and keep its options other than acks_late. Its writes and sends then commit "
     "together, exactly once. Nothing is visible until it ends. A failure undoes every write, even a saved status, and "
     "is retried. So check that no other branch calls out, and that no `except` hides an error."
 )
-WAIT = Step(
-    "wait",
-    "Let it run, or rehearse it as it is.",
-    "A task that was not observed may do anything.",
-    "docs/howto/rehearsal.md",
-)
-ASK = Step(
+WAIT = Suggestion("wait", "Let it run, or rehearse it as it is.", "A task that was not observed may do anything.")
+ASK = Suggestion(
     "ask",
     "Decide whether a repeat of its calls does harm.",
     "No rollback undoes a call, so any retry, redelivery or replay can repeat it. If that is harmless, as when it "
-    "fetches a page, treat it as a task that only writes. If not, as when it charges a card, it needs a design.",
-    "docs/howto/external-effects.md",
+    "fetches a page, treat it as a task that only writes. If not, as when it charges a card, no decorator is "
+    "enough: the provider must deduplicate the call, or a person must check each call that is in doubt.",
+    page="External effects",
 )
-KEEP = Step("keep", "Leave it tracked.", "No observed run has written or called out.", "docs/howto/tracking.md")
-REVIEW = Step(
+KEEP = Suggestion("keep", "Leave it tracked.", "No observed run has written or called out.")
+REVIEW = Suggestion(
     "review",
     "Before you make it one transaction, look up what changes for:",
     "In one transaction, these can lose work or make the job fail. Leave the task tracked until it passes a rehearsal.",
-    "docs/howto/transactions.md",
+    page="Jobs in one transaction",
 )
-DJANGO = Step(
+DJANGO = Suggestion(
     "django",
     "Make it one transaction:",
     f'{_ONE_TRANSACTION} Harness() must have database="django".',
-    _GUIDE,
 )
-SQLALCHEMY = Step(
+SQLALCHEMY = Suggestion(
     "sqlalchemy",
     "Make it one transaction:",
     f"{_ONE_TRANSACTION} Harness() must have the task's engine as sessions=.",
-    _GUIDE,
 )
-ASYNC_SQLALCHEMY = Step(
+ASYNC_SQLALCHEMY = Suggestion(
     "async_sqlalchemy",
     "Make it an async def in one transaction:",
     f"{SQLALCHEMY.explanation} Replace asyncio.run() with await. Code that calls the task directly must then await it.",
-    _GUIDE,
 )
 
 
-def choose_step(task: str, observed: Profile | None, *, is_periodic: bool, django_alias: str | None) -> Step:
+def choose_step(task: str, observed: Profile | None, *, is_periodic: bool, django_alias: str | None) -> Suggestion:
     """Return the first step that applies to a task.
 
     Args:
@@ -105,7 +97,7 @@ def calls_out(observed: Profile) -> bool:
     return any(kind in observed.effects for kind in CALLS)
 
 
-def _choose_form(observed: Profile) -> Step:
+def _choose_form(observed: Profile) -> Suggestion:
     if observed.uses_django:
         return DJANGO
     return ASYNC_SQLALCHEMY if observed.awaits_sqlalchemy else SQLALCHEMY

@@ -152,7 +152,8 @@ def _print(reports: list[TaskReport], shown: list[TaskReport], notes: list[str])
         _print_report(report)
     for step in {report.step.name: report.step for report in ranked + shown}.values():
         echo("\n" + textwrap.fill(f"{step.name}: {step.explanation}", 100, subsequent_indent=INDENT))
-        echo(f"{INDENT}See {step.page}")
+        if step.page:
+            echo(f'{INDENT}See "{step.page}" in the manual.')
     echo()
     for note in notes:
         write_line(note)

@@ -14,11 +14,12 @@ from sqlalchemy import create_engine, text
 from harness import Harness
 from harness.core.errors import ConfigError
 from harness.db.errors import DatabaseUnavailable
+from harness.ops.adoption import steps
 from harness.ops.adoption.observer import Observer
 from harness.ops.adoption.profile import Profile
 from harness.ops.cli import adopt
 from harness.runtime import Runtime
-from tests.project.docs.pages import DOCS
+from tests.project.docs.pages import PAGES
 
 WRITES = {"runs": 1, "commits": 1, "max_commits": 1, "writes": ["UPDATE accounts"]}
 DJANGO = WRITES | {"databases": ["django:default"]}
@@ -131,7 +132,7 @@ def test_payment_that_retries_every_error_gets_a_question_and_no_decorator(shop,
     for printed in (shop.adopt(), shop.adopt("shop.pay"), shop.adopt("--json")):
         assert "INSERT payments" in printed
         assert "whether a repeat of its calls does harm" in printed
-        assert "docs/howto/external-effects.md" in printed
+        assert "External effects" in printed
         assert [words for words in ("@harness.job", "JobTask", "effects=", "retry=") if words in printed] == []
     assert "Point them at a mock server" in shop.adopt("shop.pay")
 
@@ -212,7 +213,11 @@ def test_step_follows_from_the_observed_runs(shop, profile, step, decorator):
     found = shop.read("shop.task")["step"]
     assert (found["name"], found["decorator"]) == (step, decorator)
     assert found["action"] in shop.adopt("shop.task")
-    assert (DOCS.parent / found["page"]).exists()
+
+
+@pytest.mark.parametrize("step", [steps.ASK, steps.REVIEW])
+def test_page_that_a_step_names_is_in_the_manual(step):
+    assert f"# {step.page}" in {page.read_text().partition("\n")[0] for page in PAGES}
 
 
 @pytest.mark.parametrize(
