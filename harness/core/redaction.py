@@ -179,7 +179,8 @@ def mask_text(text: str) -> str:
     for start, end in sorted(_find_in_text(text)):
         parts += [text[done:start], MASK] if start >= done else []
         done = max(done, end)
-    return "".join([*parts, text[done:]]) if parts else text
+    # `find_masks` knows a mask by its length, so it absorbs the asterisks beside it.
+    return re.sub(r"\*{11,}", MASK, "".join([*parts, text[done:]])) if parts else text
 
 
 def _find_in_text(text: str) -> Iterator[tuple[int, int]]:

@@ -17,6 +17,7 @@ from harness.canvas.builtins import MAP
 from harness.core.failure_records import FailureRecord
 from harness.core.hints import read_signature
 from harness.core.marks import MARKS
+from harness.core.masks import find_masks
 from harness.core.message import LARGEST, Message, build_view
 from harness.core.redaction import (
     MASK,
@@ -78,6 +79,11 @@ class Masker:
     def has_secrets(self) -> bool:
         """Whether any argument is masked."""
         return bool(self._secrets)
+
+    @property
+    def masked_arguments(self) -> list[str]:
+        """The places in `arguments` that are masked."""
+        return find_masks(self.arguments, with_reprs(self._view, self._headers))
 
     def scrub(self, value: Any) -> Any:
         """Mask this job's secrets in an error, a traceback or a result. If they are unknown, keep only stack frames."""

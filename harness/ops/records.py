@@ -23,7 +23,8 @@ class Row:
     """A dead letter in a list.
 
     `job_id`, `correlation_id`, `ordering_key`, `error_message` and `arguments` are None without `view_payload`. `known`
-    is true if the task is a job of this app. `died_at` is the time of the last failure.
+    is true if the task is a job of this app. `died_at` is the time of the last failure. `masked_arguments` has a JSON
+    pointer for each value in `arguments` that is masked, in whole or in part.
     """
 
     id: int
@@ -49,6 +50,7 @@ class Row:
     updated_at: datetime
     resolved_at: datetime | None
     arguments: Any
+    masked_arguments: list[str]
 
 
 @dataclass(frozen=True, slots=True)

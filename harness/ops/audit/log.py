@@ -53,9 +53,11 @@ class AuditReader(Collaborator):
         message = Message(
             retained.body, job["content_type"], job["content_encoding"], headers, properties, job["queue"]
         )
+        entry["masked_arguments"] = []
         if not reveal:
             masker = Masker.for_message(self.harness, job["task"], message)
             message, job["failures"] = masker.message(message), [masker.failure(each) for each in job["failures"]]
+            entry["masked_arguments"] = masker.masked_arguments
         return entry | job | {"message": display_view(message), "body": message.body}
 
     def record_download(self, key: str, ids: Sequence[int | str], *, reveal: bool = False) -> None:

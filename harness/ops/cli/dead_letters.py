@@ -295,7 +295,8 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
     trail = [each for each in details.audit if each["action"] != "viewed"]
     if as_json:
         state = {"fence": details.fence, "in_inbox": details.in_inbox, "blocks": details.blocks}
-        write_json(dead_letter_json(dead_letter) | {"audit": audit_json(trail)} | state)
+        masked = [] if reveal or dead_letter.payload is None else details.row.masked_arguments
+        write_json(dead_letter_json(dead_letter) | {"masked_arguments": masked, "audit": audit_json(trail)} | state)
     else:
         write_dead_letter(dead_letter, trail, details.fence, details.in_inbox, full=full, blocks=details.blocks)
 

@@ -1,12 +1,23 @@
 """The `enqueue` command."""
 
-import json
 from typing import Any
 
 import click
 
 from harness.core.durations import parse_time
-from harness.ops.cli.terminal import EXIT_CODES, Duration, current_admin, json_option, one_line, write_json, write_line
+from harness.core.masks import MaskSent
+from harness.core.numbers import parse_json
+from harness.core.quoting import quote
+from harness.ops.cli.terminal import (
+    EXIT_CODES,
+    Duration,
+    current_admin,
+    fail,
+    json_option,
+    one_line,
+    write_json,
+    write_line,
+)
 
 
 class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
@@ -20,7 +31,7 @@ class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older c
         if isinstance(value, self.kind):
             return value
         try:
-            read = json.loads(value)
+            read = parse_json(value)
         except (ValueError, RecursionError) as error:
             self.fail(f"{one_line(repr(value))} is not valid JSON: {error}.", param, ctx)
         if not isinstance(read, self.kind):
@@ -40,6 +51,12 @@ class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older c
 )
 @click.option("--priority", type=click.IntRange(0, 255), help="The broker's message priority.")
 @click.option("--tenant", help="The job's tenant.")
+@click.option(
+    "--literal",
+    multiple=True,
+    metavar="PLACE",
+    help="A value that really has ten asterisks in a row, and is not masked: /kwargs/title. Repeatable.",
+)
 @json_option
 def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None, as_json: bool, **options: Any) -> None:
     """Enqueue a job through the inbox.
@@ -51,7 +68,10 @@ def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None,
         options["eta"] = None if eta is None else parse_time(eta)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--eta") from None
-    answer = current_admin(import_tasks=False).steering.enqueue(task, args, kwargs, **options)
+    try:
+        answer = current_admin(import_tasks=False).steering.enqueue(task, args, kwargs, **options)
+    except MaskSent as error:
+        fail(f"{error} Real values are shown with --reveal. To send the asterisks: --literal {quote(error.places[0])}")
     if as_json:
         write_json({"job_id": answer.job_id, "state": answer.state})
     else:

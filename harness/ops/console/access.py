@@ -13,7 +13,8 @@ from collections import defaultdict, deque
 from collections.abc import Mapping
 from hashlib import sha256
 from ipaddress import ip_address, ip_network
-from typing import Annotated, Any
+from typing import Annotated, Any, NoReturn
+from urllib.parse import urlsplit
 
 from anyio import from_thread
 from fastapi import APIRouter, Depends, Form, Request
@@ -37,6 +38,8 @@ MAX_INVALID = 10
 THROTTLE_WINDOW = 60.0
 #: Size of the console's connection pool.
 CONNECTIONS = 8
+#: The methods that change nothing.
+SAFE = ("GET", "HEAD", "OPTIONS")
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1", "[::1]")
 
 
@@ -46,6 +49,10 @@ class Unauthenticated(HarnessError):
 
 class TooManyAttempts(HarnessError):
     """An address has sent too many invalid credentials."""
+
+
+class CrossSite(HarnessError):
+    """A browser has sent the request from another site."""
 
 
 class Access:
@@ -79,10 +86,15 @@ class Access:
             return bool(self.tokens.all(session, self.service))
 
     def identify(self, request: Request) -> Identity:
-        """Return the caller's identity. Raises Unauthenticated, TooManyAttempts or DatabaseUnavailable."""
-        scheme, _, secret = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() == "bearer":
-            return _identity(self._authenticate(request, secret.strip(), is_session=False))
+        """Return the caller's identity. Raises Unauthenticated, TooManyAttempts, CrossSite or DatabaseUnavailable.
+
+        A bearer token that is not ours grants nothing and rules nothing out, because a proxy may forward its own.
+        """
+        bearer = read_bearer(request)
+        if bearer is not None and (token := self._find(bearer, is_session=False)) is not None:
+            return _identity(token)
+        if is_forged(request):
+            raise CrossSite
         if (hook := self.harness.settings.console_identify) is not None:
             found = call_reconnecting_django(hook, request)
             if inspect.isawaitable(found):
@@ -92,12 +104,17 @@ class Access:
         if (found := self._from_proxy(request)) is not None:
             return found
         if secret := request.cookies.get(self.cookie, ""):
-            return _identity(self._authenticate(request, secret, is_session=True))
+            if (session := self._find(secret, is_session=True)) is not None:
+                return _identity(session)
+            if bearer is None:
+                raise Unauthenticated("This session has ended.")
+        if bearer is not None:
+            self._reject_token(request)
         raise Unauthenticated("Sign in, or send a bearer token.")
 
     def sign_in(self, request: Request, secret: str) -> str:
         """Open a session with a token and return the session's secret."""
-        token = self._authenticate(request, secret.strip(), is_session=False)
+        token = self._find(secret.strip(), is_session=False) or self._reject_token(request)
         return self._open(_identity(token), token.id)
 
     def link(self, name: str) -> str:
@@ -131,16 +148,13 @@ class Access:
                 session_of=token_id,
             )
 
-    def _authenticate(self, request: Request, secret: str, *, is_session: bool) -> Token:
+    def _find(self, secret: str, *, is_session: bool) -> Token | None:
         with self.database.autocommit("console") as sql:
-            found = self.tokens.find(sql, self.service, secret, is_session=is_session)
-        if found is None:
-            if not is_session:  # an expired cookie is not an attack
-                self._record_failure(request)
-            raise Unauthenticated(
-                "This session has ended." if is_session else "The token is unknown, expired or revoked."
-            )
-        return found
+            return self.tokens.find(sql, self.service, secret, is_session=is_session)
+
+    def _reject_token(self, request: Request) -> NoReturn:
+        self._record_failure(request)
+        raise Unauthenticated("The token is unknown, expired or revoked.")
 
     def _from_proxy(self, request: Request) -> Identity | None:
         """Return the identity in a trusted proxy's headers. They are ignored from any other address."""
@@ -154,8 +168,11 @@ class Access:
         names = request.headers.getlist(name_header)
         if len(names) != 1 or not names[0].strip() or not any(address in proxy for proxy in self.proxies):
             return None
-        named = {group.strip() for line in request.headers.getlist(groups_header) for group in line.split(",")}
-        return Identity.combine(names[0].strip(), [self.groups[group] for group in sorted(named & self.groups.keys())])
+        lines = map(_read_utf8, request.headers.getlist(groups_header))
+        named = {group.strip() for line in lines for group in line.split(",")}
+        return Identity.combine(
+            _read_utf8(names[0]).strip(), [self.groups[group] for group in sorted(named & self.groups.keys())]
+        )
 
     def _record_failure(self, request: Request) -> None:
         """Throttle invalid credentials only. Valid ones always pass, because users behind a proxy share an address."""
@@ -169,6 +186,30 @@ class Access:
             if len(failures) >= MAX_INVALID:
                 raise TooManyAttempts("Too many invalid tokens from this address. Valid tokens still work.")
             failures.append(now)
+
+
+def read_bearer(request: Request) -> str | None:
+    """Return the request's bearer token, if it has one."""
+    scheme, _, secret = request.headers.get("authorization", "").partition(" ")
+    return secret.strip() if scheme.lower() == "bearer" else None
+
+
+def is_forged(request: Request) -> bool:
+    """Return whether a browser sent this change from another site. API clients send no origin."""
+    if request.method in SAFE:
+        return False
+    if (site := request.headers.get("sec-fetch-site")) is not None:
+        return site not in ("same-origin", "none")
+    origin = request.headers.get("origin")
+    return origin is not None and urlsplit(origin).netloc != request.headers.get("host")
+
+
+def _read_utf8(header: str) -> str:
+    """Decode a header again. Starlette reads it as Latin-1, but most proxies send UTF-8."""
+    try:
+        return header.encode("latin-1").decode()
+    except UnicodeDecodeError:
+        return header
 
 
 async def _await(found: Any) -> Any:

@@ -27,6 +27,7 @@ from harness.core.durations import parse_time
 from harness.core.errors import HarnessError, Refused
 from harness.core.failure import Reason
 from harness.core.message import Message, jsonable
+from harness.core.numbers import parse_json
 from harness.core.reasons import STALL_WARNING
 from harness.core.state import Wait
 from harness.ops.access.identity import Permission
@@ -98,6 +99,15 @@ ERRORS: dict[int | str, dict[str, Any]] = {
         503: "PostgreSQL or the audit log is unavailable, or the search of a queue timed out. See `Retry-After`.",
     }.items()
 }
+
+
+async def reject_repeats(request: Request) -> None:
+    """Reject a repeated query parameter that takes one value. FastAPI would use only the last."""
+    for name in sorted(_get_query_names(request.scope["route"].dependant) - {"argument"}):
+        if len(request.query_params.getlist(name)) > 1:
+            raise RequestValidationError([{"loc": ("query", name), "msg": "Must be given only once"}])
+
+
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
 
 
@@ -462,14 +472,14 @@ async def once(
 
 
 def _check_parameters(request: Request) -> None:
-    """Reject an unknown, empty or repeated query parameter: ignoring it would widen the selection."""
+    """Reject an unknown or empty query parameter: ignoring it would widen the selection."""
     known = sorted(_get_query_names(request.scope["route"].dependant))
     for name in request.query_params:
         values = request.query_params.getlist(name)
         if name not in known:
             raise BadRequest(f"Unknown query parameter {name!r}. This route accepts: {', '.join(known) or 'none'}.")
-        if not all(values) or (len(values) > 1 and name != "argument"):
-            raise RequestValidationError([{"loc": ("query", name), "msg": "Must have exactly one non-empty value"}])
+        if not all(values):
+            raise RequestValidationError([{"loc": ("query", name), "msg": "Must not be empty"}])
 
 
 def _get_query_names(dependant: Dependant) -> set[str]:
@@ -502,9 +512,13 @@ class Replay(Body):
 
 
 class Edit(Body):
-    """`arguments` holds all arguments by name; masked values keep their originals. `note` gives the reason."""
+    """`arguments` holds all arguments by name; masked values keep their originals. `note` gives the reason.
+
+    A mask in a changed value is refused. `literal` lists the places that really have ten asterisks, such as `/title`.
+    """
 
     arguments: dict[str, Any]
+    literal: list[Text] = []
     note: Annotated[Text, Field(min_length=1)]
     seen: Annotated[int, Field(ge=0, lt=2**31)] | None = None
 
@@ -514,6 +528,10 @@ class Edited(BaseModel):
 
     dead_letter_id: int
     job_id: str
+
+
+async def _read_body(request: Request) -> bytes:
+    return await request.body()
 
 
 @router.get("/dead-letters/{dead_letter_id}/form", summary="Get editable arguments", response_model=Form)
@@ -531,10 +549,20 @@ def show_form(dead_letter_id: DeadLetterId, admin: CurrentAdmin) -> Response:
     summary="Edit and replay a dead letter",
     response_model=Edited,
 )
-def edit_dead_letter(dead_letter_id: DeadLetterId, admin: CurrentAdmin, execute: Idempotent, given: Edit) -> Response:
+def edit_dead_letter(
+    dead_letter_id: DeadLetterId,
+    admin: CurrentAdmin,
+    execute: Idempotent,
+    given: Edit,
+    body: Annotated[bytes, Depends(_read_body)],
+) -> Response:
     """Creates a new job and closes the dead letter. Returns 422 for invalid arguments."""
     admin.require(Permission.view, Permission.view_payload, Permission.edit)
-    call = partial(admin.review.edit, dead_letter_id, given.arguments, given.note, seen=given.seen)
+    try:
+        arguments = parse_json(body)["arguments"]  # in `given`, every number is a float
+    except ValueError as error:
+        raise BadRequest(f"The body is not valid JSON: {error}.") from None
+    call = partial(admin.review.edit, dead_letter_id, arguments, given.note, literal=given.literal, seen=given.seen)
     return execute(call, lambda job_id: {"dead_letter_id": dead_letter_id, "job_id": job_id}, 202)
 
 

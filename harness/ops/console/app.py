@@ -8,13 +8,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from typing import Any
-from urllib.parse import urlsplit
 
-from fastapi import FastAPI, Request
+from fastapi import Depends, FastAPI, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import RedirectResponse, Response
 from sqlalchemy.exc import DBAPIError
-from starlette.datastructures import Headers, MutableHeaders
+from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -45,8 +44,6 @@ HEADERS = {
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
 }
-#: The methods that change nothing.
-SAFE = ("GET", "HEAD", "OPTIONS")
 #: Maximum request size in bytes.
 MAX_REQUEST_BYTES = 4_000_000
 #: SQLSTATEs: undefined_table, undefined_column, insufficient_privilege.
@@ -84,6 +81,7 @@ def create_app(harness: Runtime) -> FastAPI:
         openapi_url=f"{API}/openapi.json",
         docs_url=None,
         redoc_url=None,
+        dependencies=[Depends(api.reject_repeats)],
     )
     app.state.harness = harness
     app.state.pages = [*pages.PATTERNS]
@@ -116,13 +114,14 @@ class SecurityMiddleware:
                 for name, value in HEADERS.items():
                     headers.setdefault(name, value)
                 headers.setdefault("Cache-Control", "no-store")
-                if scope["method"] not in SAFE:
+                if scope["method"] not in access.SAFE:
                     self.cache.clear()
             await send(message)
 
-        if is_forged(scope["method"], Headers(scope=scope)):
-            rejection = error_response(Request(scope), 403, "Cross-site request rejected", "Nothing was done.")
-            await rejection(scope, receive, send_with_headers)
+        request = Request(scope)
+        may_have_token = is_api(request) and access.read_bearer(request) is not None  # `identify` checks these
+        if access.is_forged(request) and not may_have_token:
+            await handle_error(request, access.CrossSite())(scope, receive, send_with_headers)
         else:
             await self.app(scope, _limit_body(receive), send_with_headers)
 
@@ -142,16 +141,6 @@ def _limit_body(receive: Receive) -> Receive:
     return limited
 
 
-def is_forged(method: str, headers: Headers) -> bool:
-    """Return whether a browser sent this request from another site. API clients send no origin."""
-    if method in SAFE or headers.get("authorization", "").lower().startswith("bearer "):
-        return False
-    if (site := headers.get("sec-fetch-site")) is not None:
-        return site not in ("same-origin", "none")
-    origin = headers.get("origin")
-    return origin is not None and urlsplit(origin).netloc != headers.get("host")
-
-
 # -- errors -----------------------------------------------------------------------------------------------------------
 
 
@@ -166,6 +155,8 @@ def handle_error(request: Request, error: Exception) -> Response:
             return error_response(
                 request, 429, "Too many attempts", str(error), {"Retry-After": str(int(access.THROTTLE_WINDOW))}
             )
+        case access.CrossSite():
+            return error_response(request, 403, "Cross-site request rejected", "Nothing was done.")
         case Forbidden():
             return error_response(request, 403, "Not allowed", str(error))
         case WorkflowId():

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from harness.core.errors import Refused
+from harness.core.masks import find_masks
+from harness.core.numbers import parse_json
 from harness.ops.letters.edit import Form, get_changed_names
 
 
@@ -19,6 +21,7 @@ def build_fields(form: Form, typed: Mapping[str, str]) -> list[dict[str, Any]]:
             "is_json": not _is_text(form, name),
             "removable": name in form.values and name not in form.schema["required"],
             "removed": f"remove.{_key(name)}" in typed,
+            "has_asterisks": (text := typed.get(f"argument.{_key(name)}")) != _render(form, name) and find_masks(text),
         }
         for name in form.schema["properties"] | form.values
     ]
@@ -40,6 +43,11 @@ def parse_arguments(form: Form, typed: Mapping[str, str]) -> dict[str, Any]:
         elif text != rendered:
             arguments[name] = text if _is_text(form, name) else _parse_json(name, text)
     return arguments
+
+
+def list_literals(arguments: Mapping[str, Any], typed: Mapping[str, str]) -> list[str]:
+    """Return the places whose asterisks the operator has confirmed not to be masks."""
+    return find_masks(arguments) if typed.get("literal") == "on" else []
 
 
 def build_diff(form: Form, arguments: Mapping[str, Any]) -> list[dict[str, str]]:
@@ -72,13 +80,13 @@ def _render(form: Form, name: str) -> str:
 
 
 def _dump(value: Any) -> str:
-    text = json.dumps(value, ensure_ascii=False)
-    return text if text.isprintable() else json.dumps(value)
+    text = json.dumps(value, ensure_ascii=False, default=str)
+    return text if text.isprintable() else json.dumps(value, default=str)
 
 
 def _parse_json(name: str, text: str) -> Any:
     try:
-        return json.loads(text)
+        return parse_json(text)
     except (ValueError, RecursionError) as error:
         if text.lstrip().startswith(("{", "[", '"')):
             raise Refused(f"Argument {name!r} is not valid JSON: {error}.") from None

@@ -20,7 +20,7 @@ from harness.core.reasons import EXCLUDED_FROM_BULK, get_bulk_exclusions
 from harness.core.text import pluralize
 from harness.ops.access.identity import Permission
 from harness.ops.console import job_list, limits
-from harness.ops.console.editing import build_diff, parse_arguments
+from harness.ops.console.editing import build_diff, list_literals, parse_arguments
 from harness.ops.console.format import format_duration
 from harness.ops.console.letters import cause_filter, letter, letters, matching, parse_ids, parse_until
 from harness.ops.console.summaries import PROBE
@@ -127,14 +127,15 @@ def _review(view: View, form: Form, ids: Sequence[int]) -> Rendering:
     """Validate the edited arguments and show the differences. Nothing is sent yet."""
     original = view.reader.letters.form(ids[0])
     arguments = parse_arguments(original, form)
-    view.reader.review.validate_edit(ids[0], arguments)
+    view.reader.review.validate_edit(ids[0], arguments, list_literals(arguments, form))
     view.given = form
     return letter(view, ids[0], diff=build_diff(original, arguments))
 
 
 def _change(view: View, form: Form, ids: Sequence[int]) -> str:
     arguments = parse_arguments(view.reader.letters.form(ids[0]), form)
-    view.reader.review.edit(ids[0], arguments, form.get("reason", ""), seen=_number(form, "seen"))
+    literal = list_literals(arguments, form)
+    view.reader.review.edit(ids[0], arguments, form.get("reason", ""), literal=literal, seen=_number(form, "seen"))
     return "changed"
 
 

@@ -9,6 +9,8 @@ from typing import Any
 
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import Refused
+from harness.core.masks import refuse_masks
+from harness.core.numbers import settle_numbers
 from harness.core.outcome import Dead
 from harness.core.status import Cancellation
 from harness.jobs.enqueue import enqueue
@@ -33,16 +35,23 @@ MAX_CANCELLED = 1000
 class JobSteering(Collaborator):
     """Act on jobs that have not finished."""
 
-    def enqueue(self, task: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> Enqueued:
-        """Store a job in the inbox, with the options of `Harness.enqueue`. Raises Refused for an unknown job."""
+    def enqueue(
+        self, task: str, args: Sequence[Any], kwargs: Mapping[str, Any], *, literal: Sequence[str] = (), **options: Any
+    ) -> Enqueued:
+        """Store a job in the inbox, with the options of `Harness.enqueue`.
+
+        Raises Refused for an unknown job, or for a mask outside the `literal` places.
+        """
         self.scope.require_everything(Permission.steer, Permission.edit)
         self.harness.app.loader.import_default_modules()
         job = self.harness.app.tasks.get(task)
         if job is None or not is_job(job):
             known = ", ".join(sorted(self.harness.jobs().keys() - BUILTIN_JOBS)) or "none"
             raise Refused(f"The app has no job {task!r}. Its jobs: {known}.")
+        call = settle_numbers({"args": list(args), "kwargs": dict(kwargs)}, lambda it: job.spec.signature.check(**it))
+        refuse_masks(call, literal)
         with self.scope.database.begin("cli") as session:
-            enqueued: Enqueued = enqueue(self.harness, session, job.signature(args, kwargs), **options)
+            enqueued: Enqueued = enqueue(self.harness, session, job.signature(call["args"], call["kwargs"]), **options)
         return enqueued
 
     @requiring_audit()

@@ -287,7 +287,9 @@ class JobReader(Collaborator):
             if not (payload or has_error_text(shown)):  # nothing to mask
                 return shown | {"arguments": None}
             masker = Masker.for_message(self.harness, row["task"], row["message"])
-            return masker.listing(shown) | {"arguments": masker.arguments if payload else None}
+            if not payload:
+                return masker.listing(shown) | {"arguments": None}
+            return masker.listing(shown) | {"arguments": masker.arguments, "masked_arguments": masker.masked_arguments}
         waits_for = row["waits_for"] and _PUBLIC_WAITS.get(row["kind"], "other jobs of its key")
         blocker = row["current"].blocker
         current = replace(row["current"], lease=None, blocker=blocker and Blocker(blocker.kind))

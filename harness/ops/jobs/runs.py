@@ -16,6 +16,7 @@ from pydantic import Field
 from sqlalchemy.orm import Session
 
 from harness.core.errors import TablesUnusable
+from harness.core.masks import find_masks
 from harness.core.message import job_key
 from harness.features.history.queries import CHUNK, Found, PrefixTooCostly, RunBatches
 from harness.features.history.search import SearchRejected
@@ -89,6 +90,7 @@ class RunRecord:
     cursor: Annotated[PageCursor, Field(exclude=True)]
     error_type: str | None = None
     error: str | None = None
+    masked_arguments: Sequence[str] = ()
     links: Annotated[Sequence[str], Field(exclude=True)] = ()
     steps: Annotated[Sequence[Sequence[str]], Field(exclude=True)] = ()
 
@@ -238,6 +240,7 @@ class RunReader(Collaborator):
             cursor=found.cursor,
             error_type=run.error_type,
             error=run.error if is_readable and payload else None,
+            masked_arguments=find_masks(run.arguments) if is_readable and payload else (),
             links=run.links if is_readable else (),
             steps=run.steps if is_readable else (),
         )

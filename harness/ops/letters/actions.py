@@ -68,17 +68,24 @@ class DeadLetterReview(Collaborator):
 
     @requiring_audit()
     def edit(
-        self, letter_id: int, arguments: Mapping[str, Any], reason: str, *, seen: int | None = None, then: Then = noop
+        self,
+        letter_id: int,
+        arguments: Mapping[str, Any],
+        reason: str,
+        *,
+        literal: Sequence[str] = (),
+        seen: int | None = None,
+        then: Then = noop,
     ) -> str:
         """Send a dead job as a new job with these arguments, and return its ID."""
         self._authorize([letter_id], Permission.view_payload, Permission.edit)
-        return edit(self.harness, letter_id, arguments, self.actor, reason, seen=seen, then=then)
+        return edit(self.harness, letter_id, arguments, self.actor, reason, literal=literal, seen=seen, then=then)
 
-    def validate_edit(self, letter_id: int, arguments: Mapping[str, Any]) -> None:
+    def validate_edit(self, letter_id: int, arguments: Mapping[str, Any], literal: Sequence[str] = ()) -> None:
         """Raise InvalidPayload if the handler would reject these arguments. Changes nothing."""
         with self.scope.begin() as session:
             _, letter = self.scope.load(session, letter_id, Permission.view_payload, Permission.edit)
-        validate_edit(self.harness, letter, arguments)
+        validate_edit(self.harness, letter, arguments, literal)
 
     @requiring_audit()
     def replay_many(

@@ -33,7 +33,10 @@ _imported: WeakSet[Runtime] = WeakSet()
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterInfo:
-    """A snapshot of one dead letter. Its fields are columns of `dead_letters`, with their secrets masked."""
+    """A snapshot of one dead letter. Its fields are columns of `dead_letters`, with their secrets masked.
+
+    `masked_arguments` has a JSON pointer for each masked value in `payload`, such as `/kwargs/token`.
+    """
 
     id: int
     job_id: str
@@ -52,6 +55,7 @@ class DeadLetterInfo:
     discard_reason: str | None
     created_at: datetime
     resolved_at: datetime | None
+    masked_arguments: tuple[str, ...] = ()
 
 
 class DeadLetterClient:
@@ -240,6 +244,7 @@ class DeadLetterClient:
             "queue": message.queue,
             "reason": str(letter.reason),
             "payload": masker.arguments,
+            "masked_arguments": tuple(masker.masked_arguments),
             "error_message": masker.scrub(letter.error_message),
             "traceback": masker.scrub(letter.traceback),
         }

@@ -10,7 +10,7 @@ import copy
 import inspect
 import json
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
@@ -23,7 +23,9 @@ from sqlalchemy.orm import Session
 from harness.brokers.messages import SENT_AT, decode_payload
 from harness.core import marks
 from harness.core.errors import InvalidPayload, Refused
+from harness.core.masks import find_masks, refuse_masks
 from harness.core.message import Message, build_view, digest, job_key, jsonable
+from harness.core.numbers import settle_numbers
 from harness.core.outcome import Discarded
 from harness.core.reasons import ADVICE, NOT_EDITABLE, UNBUILT_ADVICE, is_unbuilt_callback
 from harness.core.redaction import MASK
@@ -56,11 +58,15 @@ class NotToEdit(Refused):
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """The JSON schema of a job's arguments, and their current `values` by name."""
+    """The JSON schema of a job's arguments, and their current `values` by name.
+
+    `masked_arguments` has a JSON pointer for each masked value.
+    """
 
     task: str
     schema: dict[str, Any]
     values: dict[str, Any]
+    masked_arguments: list[str]
 
 
 def build_form(harness: Runtime, letter: DeadLetter) -> Form:
@@ -71,7 +77,9 @@ def build_form(harness: Runtime, letter: DeadLetter) -> Form:
     encoded = json.loads(kombu_json.dumps(stored, default=_encode))
     masked = Masker(harness, letter.task, encoded, letter.message.headers).arguments
     shown = _apply_masks(stored, masked)
-    return Form(letter.task, build_schema(spec.signature), _by_name(spec.signature, shown["args"], shown["kwargs"]))
+    values = _by_name(spec.signature, shown["args"], shown["kwargs"])
+    places = find_masks(values, _by_name(spec.signature, args, kwargs))
+    return Form(letter.task, build_schema(spec.signature), values, places)
 
 
 def _encode(value: Any) -> Any:
@@ -124,8 +132,6 @@ def _restore(given: Any, shown: Any, stored: Any) -> Any:
         changed = sum(not is_same(*pair) for pair in zip(given, shown, strict=True))
         if changed == 1:
             return [_restore(*items) for items in zip(given, shown, stored, strict=True)]
-    if repr(MASK) in repr(given):
-        raise NotToEdit("A masked value was moved, so its original cannot be determined. Enter the real value.")
     return given
 
 
@@ -220,14 +226,15 @@ def edit(
     actor: str,
     reason: str,
     *,
+    literal: Collection[str] = (),
     seen: int | None = None,
     then: Callable[[Session, str], None] | None = None,
 ) -> str:
     """Send an open dead letter as a new job with these arguments, and return the new job's ID.
 
-    Values that equal those from `build_form`, including masks, keep their stored value. `seen` and `then` are as for
-    `replay`. Raises InvalidPayload, NotToEdit, another `Refused` error or DatabaseUnavailable. An error changes
-    nothing.
+    Values that equal those from `build_form`, including masks, keep their stored value. Any other mask is refused,
+    outside the `literal` places. `seen` and `then` are as for `replay`. Raises InvalidPayload, NotToEdit, another
+    `Refused` error or DatabaseUnavailable. An error changes nothing.
     """
     reason, store, service = check_reason(reason), harness.store, harness.settings.service
     with lock_dead_letter("edit", harness.database, store, service, letter_id, WAIT_MS) as locked:
@@ -237,7 +244,8 @@ def edit(
             raise NotToEdit(f"The job of dead letter {letter_id} has already succeeded. A replay only closes it.")
         check_unchanged(letter, seen)
         shown = build_form(harness, letter).values
-        arrival = _build_job(harness, letter, arguments, shown)
+        arguments = _settle_numbers(harness, letter, arguments)
+        arrival = _build_job(harness, letter, arguments, shown, literal)
         mark_discarded(store, locked, actor, f"replaced by job {arrival.job_id}: {reason}")
         if letter.sequence is not None:
             sequence = store.order.get_sequence(session, letter_id)
@@ -260,9 +268,17 @@ def edit(
     return arrival.job_id
 
 
-def validate_edit(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any]) -> None:
-    """Raise InvalidPayload or NotToEdit if `edit` would reject these arguments."""
-    _build_job(harness, letter, arguments, build_form(harness, letter).values)
+def validate_edit(
+    harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any], literal: Collection[str] = ()
+) -> None:
+    """Raise InvalidPayload or Refused if `edit` would reject these arguments."""
+    arguments = _settle_numbers(harness, letter, arguments)
+    _build_job(harness, letter, arguments, build_form(harness, letter).values, literal)
+
+
+def _settle_numbers(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any]) -> Any:
+    signature = _spec(harness, letter).signature
+    return settle_numbers(dict(arguments), lambda trial: signature.check(*_call(signature, trial)))
 
 
 def build_schema(signature: Signature) -> dict[str, Any]:
@@ -362,12 +378,15 @@ def _validate(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, An
         ) from error
 
 
-def _build_job(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any], shown: dict[str, Any]) -> Arrival:
-    """Build the new job. Raises InvalidPayload."""
+def _build_job(
+    harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any], shown: dict[str, Any], literal: Collection[str]
+) -> Arrival:
+    """Build the new job. Raises InvalidPayload or MaskSent."""
     spec = _spec(harness, letter)
     old_args, old_kwargs, embed = _payload(harness, letter)
     stored = _by_name(spec.signature, old_args, old_kwargs)
     edited = _restore(dict(arguments), shown, stored)
+    refuse_masks(edited, {*literal, *find_masks(stored)})
     args, kwargs = _call(spec.signature, _keep_marks(stored, edited, levels=2))
     _validate(spec.signature, args, kwargs)
     job_id = job_key(f"{letter.job_id[:200]}~{letter.id}", b"")

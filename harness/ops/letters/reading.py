@@ -187,8 +187,10 @@ class DeadLetterReader(Collaborator):
         if not self.scope.may(Permission.audit, letter.tenant):
             trail = [each for each in trail if each["action"] not in (Action.viewed, Action.revealed)]
         row = self.to_row(summary, payload=payload)
+        if reveal:
+            row = replace(row, arguments=letter.payload, masked_arguments=[], error_message=letter.error_message)
         return Details(
-            replace(row, arguments=letter.payload, error_message=letter.error_message) if reveal else row,
+            row,
             advice_for(
                 letter.reason,
                 letter.consumer,
@@ -398,6 +400,7 @@ class DeadLetterReader(Collaborator):
             letter.updated_at,
             letter.resolved_at,
             masker.arguments if readable and payload else None,
+            masker.masked_arguments if readable else [],
         )
 
 

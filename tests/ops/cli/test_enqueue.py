@@ -2,11 +2,13 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 
 import pytest
+from kombu.serialization import loads
 
 from tests.ops.cli.conftest import Shell
-from tests.rigs.dead_letters import Place
+from tests.rigs.dead_letters import Place, message
 
 
 def test_enqueue_creates_job(shell: Shell, place: Place) -> None:
@@ -41,3 +43,31 @@ def test_enqueue_rejects_invalid_input(
     shell("enqueue", "pay", "--args", "[7]", "--job-id", "taken")
     assert expected_text in " ".join(shell("enqueue", *words, code=code).stderr.split())
     assert place.one("SELECT count(*) FROM core.inbox") == 1
+
+
+def test_enqueue_refuses_the_masks_that_show_hands_out(shell: Shell, place: Place) -> None:
+    @shell.harness.job(name="call", shared=False)
+    def call(token: str, note: str, stars: str) -> None: ...
+
+    real = {"token": "dummy-1234", "note": "use **sk_test_0123456789abcdefgh**", "stars": "*" * 10}
+    letter = place.dead("a", "call", message=message("a", "call", **real))
+    place.run("UPDATE core.dead_letters SET payload = :it", it=json.dumps({"args": [], "kwargs": real}))
+    shown = shell.json("dead-letters", "show", letter)
+    assert sorted(shown["masked_arguments"]) == ["/kwargs/note", "/kwargs/token"]
+    assert shell.json("dead-letters", "show", letter, "--reveal")["masked_arguments"] == []
+
+    words = ("enqueue", "call", "--job-id", "b", "--literal", "/kwargs/stars", "--kwargs")
+    refused = shell(*words, json.dumps(shown["arguments"]["kwargs"]), code=1).stderr
+    assert all(place in refused for place in shown["masked_arguments"])
+    assert place.waiting("b", "call") is None
+    shell(*words, json.dumps(real | {"note": "*" * 40}))
+    assert json.loads(place.waiting("b", "call").message.body)[1] == real | {"note": "*" * 40}
+
+
+def test_enqueue_keeps_every_digit_of_a_decimal(shell: Shell, place: Place) -> None:
+    @shell.harness.job(name="book", shared=False)
+    def book(amount: Decimal, rate: float) -> None: ...
+
+    shell("enqueue", "book", "--job-id", "a", "--args", "[12345678901234567.10, 1.10]")
+    amount, rate = loads(place.waiting("a", "book").message.body, "application/json", "utf-8")[0]
+    assert (str(amount), rate) == ("12345678901234567.10", 1.1)

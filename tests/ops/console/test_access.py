@@ -153,3 +153,34 @@ def test_console_behind_https_sets_a_secure_cookie(console: Console) -> None:
         client = TestClient(console.app, base_url=base, follow_redirects=False)
         assert "Secure" in client.post("/sign-in", data={"token": secret}).headers["set-cookie"]
     assert "Secure" not in console.browser().post("/sign-in", data={"token": secret}).headers["set-cookie"]
+
+
+def test_foreign_bearer_token_leaves_the_decision_to_the_proxy_or_hook(start: Callable[..., Console]) -> None:
+    def identify(request: Any) -> Identity | None:
+        return Identity("app", frozenset({VIEW})) if request.headers.get("authorization") == "Bearer the.app" else None
+
+    groups = {"Qualité": {"permissions": ["view", "discard"], "tenants": None}}
+    console = start(console_proxies=("10.1.0.0/16",), console_groups=groups, console_identify=identify)
+    proxied = console.browser(client=("10.1.2.3", 4000))
+    forwarded = {
+        "Authorization": "Bearer the.proxy",
+        "X-Forwarded-User": "kim",
+        "X-Forwarded-Groups": "Qualité".encode(),
+    }
+    assert proxied.get("/api/v1/dead-letters", headers=forwarded).status_code == 200
+    assert console.browser().get("/api/v1/dead-letters", headers=forwarded).status_code == 401
+    assert who(console, console.browser(), Authorization="Bearer the.app") == Identity("app", frozenset({VIEW}))
+
+    url = f"/api/v1/dead-letters/{console.place.dead('a')}/discard"
+    elsewhere = {"Sec-Fetch-Site": "cross-site"}
+    for path in (url, "/sign-out"):
+        assert proxied.post(path, json={"note": "x"}, headers=forwarded | elsewhere).status_code == 403
+    assert console.client(*Permission).post(url, json={"note": "x"}, headers=elsewhere).status_code == 200
+
+
+def test_reading_route_rejects_repeated_query_parameter(console: Console) -> None:
+    client = console.client(*Permission)
+    for path in ("dead-letters", "inbox", "causes", "runs"):
+        answer = client.get(f"/api/v1/{path}?task=a&task=b")
+        assert (answer.status_code, answer.json()["errors"][0]["where"]) == (422, ["query", "task"])
+    assert client.get("/api/v1/dead-letters?argument=a:1&argument=b:2").status_code == 200

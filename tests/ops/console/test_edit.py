@@ -173,3 +173,34 @@ def test_edit_keeps_untouched_items_of_a_changed_argument(console, place, serial
     done = console.client(*EVERYTHING).post(url, json={"arguments": {"lines": typed}, "note": "x"})
     edited = place.waiting(done.json()["job_id"], "book").message
     assert loads(edited.body, kind, encoding, accept=[kind])[1] == {"lines": expected}
+
+
+def test_edit_sends_no_mask_in_place_of_a_secret(console: Console, place: Place) -> None:
+    @console.harness.job(name="call", shared=False)
+    def call(url: str, title: str) -> None: ...
+
+    letter = place.dead("a", "call", message=message("a", "call", url="https://u:hunter22@old/", title="x"))
+    client = console.client(*EVERYTHING)
+    assert client.get(f"{API}/dead-letters/{letter}/form").json()["masked_arguments"] == ["/url"]
+    url = f"{API}/dead-letters/{letter}/edit-and-replay"
+    for masked in (f"https://u:{MASK}@new/", f"https://u:{'%2A' * 10}@new/"):
+        body = {"arguments": {"url": masked, "title": MASK}, "literal": ["/title"], "note": "x"}
+        refused = client.post(url, json=body)
+        assert (refused.status_code, "at /url." in refused.json()["detail"]) == (409, True)
+    assert client.post(url, json=body | {"arguments": {"url": MASK, "title": MASK}}).status_code == 202
+    sent = json.loads(in_inbox(place, f"a~{letter}", "call").message.body)[1]
+    assert sent == {"url": "https://u:hunter22@old/", "title": MASK}
+
+
+def test_edit_keeps_every_digit_of_a_decimal(console: Console, place: Place) -> None:
+    @console.harness.job(name="book", shared=False)
+    def book(amounts: list[Decimal], rate: float, extra: Any) -> None: ...
+
+    letter = place.dead("a", "book", message=message("a", "book", amounts=[], rate=1, extra=1))
+    body = '{"note": "x", "arguments": {"amounts": [12345678901234567.10, 2.50], "rate": 1.10, "extra": 2.50}}'
+    url, headers = f"{API}/dead-letters/{letter}/edit-and-replay", {"Content-Type": "application/json"}
+    assert console.client(*EVERYTHING).post(url, content=body, headers=headers).status_code == 202
+    sent = loads(in_inbox(place, f"a~{letter}", "book").message.body, "application/json", "utf-8")[1]
+    assert repr(sent) == repr(
+        {"amounts": [Decimal("12345678901234567.10"), Decimal("2.50")], "rate": 1.1, "extra": 2.5}
+    )
