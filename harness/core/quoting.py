@@ -1,14 +1,22 @@
 """Keep untrusted strings inert in terminals, suggested commands and chat messages."""
 
+import json
 import re
 import shlex
 
+#: Control characters, line separators, the characters that change the direction of text, and lone surrogates.
+_UNSAFE = re.compile(r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
-def escape(text: str) -> str:
-    """Return `text` on one line, with control characters written as escape sequences."""
-    if text.isprintable():
-        return text
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+def escape(text: str, *, keep: str = "") -> str:
+    """Write control and direction characters as escape sequences, except those in `keep`."""
+    return _UNSAFE.sub(lambda found: found[0] if found[0] in keep else found[0].encode("unicode_escape").decode(), text)
+
+
+def dump_json(value: object, *, indent: int | None = None) -> str:
+    """Return readable JSON, in which only control and direction characters are escaped."""
+    text = json.dumps(value, indent=indent, ensure_ascii=False, default=str)
+    return _UNSAFE.sub(lambda found: found[0] if found[0] == "\n" else f"\\u{ord(found[0]):04x}", text)
 
 
 def quote(value: str) -> str:

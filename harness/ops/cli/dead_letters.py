@@ -2,6 +2,7 @@
 
 import difflib
 import math
+import re
 import sys
 from collections.abc import Callable, Sequence
 from copy import copy
@@ -79,9 +80,19 @@ class DeadLetterId(click.ParamType):  # type: ignore[type-arg]  # not generic in
         except (TypeError, ValueError):
             number = -1
         if not 0 <= number < 2**63:
-            job = f"celery -A yourapp harness job {quote_positional(str(value))}"
-            self.fail(f"{value!r} is not a dead letter ID. To look up a job ID: {job}", param, ctx)
+            self.fail(f"{value!r} is not a dead letter ID. {_advise_on_id(str(value), param)}", param, ctx)
         return number
+
+
+def _advise_on_id(text: str, param: click.Parameter | None) -> str:
+    takes_several = param is not None and param.nargs == -1
+    if takes_several and text.lower() in ("all", "*"):
+        return "To select all pending dead letters, write --status pending_review instead."
+    if takes_several and (ends := re.fullmatch(r"(\d{1,12})(?:-|\.\.|:)(\d{1,12})", text)):
+        return f"Ranges are not supported, so list each ID: $(seq {ends[1]} {ends[2]})"
+    if takes_several and re.fullmatch(r"[\d,\s]*,[\d,\s]*|\d+(\s+\d+)+", text):
+        return f"Pass each ID as a separate word: {' '.join(re.findall('[0-9]+', text))}"
+    return f"To look up a job ID: celery -A yourapp harness job {quote_positional(text)}"
 
 
 reason_option = click.option(
@@ -149,7 +160,7 @@ bulk_options = options(
     click.option("--limit", type=click.IntRange(1), help="Maximum number to change, oldest first."),
     click.option("--expect", type=click.IntRange(0), metavar="N", help="Proceed only if exactly N dead letters match."),
     click.option("--yes", is_flag=True, help="Skip the confirmation."),
-    click.option("--dry-run", is_flag=True, help="List the matches without changing them."),
+    click.option("--dry-run", is_flag=True, help="Make every check, but change nothing."),
     actor_option,
     json_option,
 )
@@ -365,7 +376,7 @@ def discard(**given: Any) -> None:
     If a job has already succeeded, its dead letter is resolved instead. With filters, confirm the number of matches at
     the prompt, with --expect or with --yes.
     """
-    _bulk("discard", DeadLetterReview.discard_many, **given)
+    _bulk("discard", partial(DeadLetterReview.discard_many, in_batches=True), **given)
 
 
 def _bulk(
@@ -402,21 +413,16 @@ def _bulk(
         _describe_replay(admin, found, to_queue)
     if to_queue and not (found or ids or given["status"]):
         click.echo("To move jobs that were already replayed and still wait, add --status replayed.", err=True)
-    if dry_run or not found:
+    if not found:
         if as_json:
-            matched = [{"dead_letter_id": dead_letter_id} for dead_letter_id in found]
-            write_json({"matched": len(found), "dry_run": dry_run, "results": matched})
-        elif found:
-            write_line(
-                f"would {verb} {pluralize(len(found), 'dead letter')}: {', '.join(map(str, found))}; nothing was done"
-            )
+            write_json({"matched": 0, "dry_run": dry_run, "results": []})
         else:
             write_line(_nothing_matches(admin, given["task"]))
-        ctx.exit(OK if found else NO_MATCH)
+        ctx.exit(NO_MATCH)
     if verb == "replay" and not rerun_finished:
         admin.letters.reject_finished(found)
-    _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes)
-    if paced is not None:
+    _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes or dry_run)
+    if paced is not None and not dry_run:
         ctx.exit(replay_paced(admin, found, paced, as_json, rerun_finished=rerun_finished))
     done: list[tuple[int, Result | Exception]] = []
 
@@ -425,8 +431,10 @@ def _bulk(
         if len(found) > 1:
             show_progress(len(done), len(found))
 
-    counts = action(admin.review, found, reason=note, progress=progress)
-    if as_json:
+    counts = action(admin.review, found, reason=note, progress=progress, dry_run=dry_run)
+    if dry_run:
+        _write_dry_run(verb, done, as_json)
+    elif as_json:
         results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
         write_json({"matched": len(done), "dry_run": False, **counts, "results": results})
     else:
@@ -514,8 +522,23 @@ _DONE = {
 }
 
 
-def _write_results(done: list[tuple[int, Result | Exception]], counts: dict[str, int]) -> None:
-    """Print each failure, then a total per result."""
+def _write_dry_run(verb: str, done: list[tuple[int, Result | Exception]], as_json: bool) -> None:
+    if as_json:
+        results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
+        write_json({"matched": len(done), "dry_run": True, "results": results})
+        return
+    _write_failures(done)
+    changed = [str(dead_letter_id) for dead_letter_id, what in done if what in (Result.replayed, Result.discarded)]
+    resolved = [str(dead_letter_id) for dead_letter_id, what in done if what is Result.resolved]
+    outcomes = [
+        f"would {action} {pluralize(len(ids), 'dead letter')}: {', '.join(ids)}"
+        for action, ids in ((verb, changed), ("resolve", resolved))
+        if ids
+    ]
+    write_line("; ".join([*outcomes, "nothing was done"]))
+
+
+def _write_failures(done: list[tuple[int, Result | Exception]]) -> None:
     errors = [(dead_letter_id, _result(what)) for dead_letter_id, what in done if isinstance(what, Exception)]
     for dead_letter_id, error in errors[:MAX_ERRORS_SHOWN]:
         # A rejection already names its dead letter.
@@ -523,6 +546,11 @@ def _write_results(done: list[tuple[int, Result | Exception]], counts: dict[str,
         click.echo(escape(f"{error['result']}: {which}{error['error']}"), err=True)
     if len(errors) > MAX_ERRORS_SHOWN:
         click.echo(f"… and {len(errors) - MAX_ERRORS_SHOWN} more; --json has them all", err=True)
+
+
+def _write_results(done: list[tuple[int, Result | Exception]], counts: dict[str, int]) -> None:
+    """Print each failure, then a total per result."""
+    _write_failures(done)
     sender = "workers will run" if is_postgresql(current_harness().app.conf) else "the relay will publish"
     for kind, count in counts.items():
         if count:

@@ -30,7 +30,10 @@ def empty_copy(database: str, reason: str, yes: bool, actor: str, as_json: bool)
     counts = emptier.empty(database, reason) if yes else emptier.count(database)
     if as_json:
         write_json({"dry_run": not yes, **counts})
-        return
-    for kind, count in counts.items():
-        write_line(f"{kind.replace('_', ' ')}: {count}")
-    write_line(f"emptied {database}" if yes else f"nothing was changed; to empty it: {rerun_command('--yes')}")
+    else:
+        for kind, count in counts.items():
+            write_line(f"{kind.replace('_', ' ')}: {count}")
+    if not yes:
+        emptier.check(database, reason)
+    if not as_json:
+        write_line(f"emptied {database}" if yes else f"nothing was changed; to empty it: {rerun_command('--yes')}")

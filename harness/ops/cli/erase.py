@@ -55,14 +55,18 @@ def erase(
         runs = eraser.count_runs(job_id=job_id, tenant=tenant)
         if as_json:
             write_json({"dry_run": True, **asdict(copies)} | ({} if runs is None else {"runs": runs}))
-            return
-        letters = f"{pluralize(copies.dead_letters, 'dead letter')} ({copies.open_dead_letters} open)"
-        write_line(f"found {letters} and {pluralize(copies.audit_messages, 'message')} in the audit log")
-        write_line(f"{pluralize(copies.waiting, 'job')} waiting, {copies.running} running")
-        if runs is not None:
-            write_line(f"{pluralize(runs, 'run')} in the history")
-        write_line(f"nothing was erased; to erase: {rerun_command('--yes')}")
-        return
+        else:
+            letters = f"{pluralize(copies.dead_letters, 'dead letter')} ({copies.open_dead_letters} open)"
+            write_line(f"found {letters} and {pluralize(copies.audit_messages, 'message')} in the audit log")
+            write_line(f"{pluralize(copies.waiting, 'job')} waiting, {copies.running} running")
+            if runs is not None:
+                write_line(f"{pluralize(runs, 'run')} in the history")
+        remains = eraser.rehearse(reason, job_id=job_id, tenant=tenant, unfinished=unfinished)
+        if not as_json:
+            for each in remains:
+                write_line(f"would not be erased: {each}")
+            write_line(f"nothing was erased; to erase: {rerun_command('--yes')}")
+        ctx.exit(PARTIAL if remains else OK)
     erased = eraser.erase(reason, job_id=job_id, tenant=tenant, unfinished=unfinished)
     if not any(erased.counts.values()):  # a worker may have written a run meanwhile
         report_unmatched(unmatched)

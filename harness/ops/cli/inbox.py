@@ -119,8 +119,8 @@ def inbox(ctx: click.Context, /, limit: int, blocked: bool, as_json: bool, **giv
     is open_transaction, transactions lists pid, prepared, user, application_name, state, open_for (seconds) and
     query_start.
     """
-    if any(value is not None for value in given.values()) and (blocked or ctx.invoked_subcommand):
-        raise click.UsageError(f"The filters apply only to the list, not to {ctx.invoked_subcommand or '--blocked'}.")
+    if blocked and any(value is not None for value in given.values()):
+        raise click.UsageError("The filters apply only to the list, not to --blocked.")
     if ctx.invoked_subcommand is not None:
         return
     if blocked:

@@ -1,6 +1,5 @@
 """The `runs` command, and the runs that `job` shows."""
 
-import json
 import re
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
@@ -9,6 +8,7 @@ from typing import Any
 import click
 
 from harness.core.durations import format_seconds
+from harness.core.quoting import dump_json
 from harness.features.history.search import Term
 from harness.features.history.values import RunFilter, has_placeholder
 from harness.ops.cli.terminal import (
@@ -124,14 +124,10 @@ def write_runs(found: list[RunRecord]) -> None:
     for run in found:
         cells = [format_time(run.finished_at), run.task, run.job_id or "", str(run.attempt), run.outcome]
         cells += [format_seconds(run.duration), run.queue, run.worker]
-        details = [", ".join(f"{name}={_dump(value)}" for name, value in (run.arguments or {}).items())]
-        details += [] if run.result is None else [f"result: {_dump(run.result)}"]
+        details = [", ".join(f"{name}={dump_json(value)}" for name, value in (run.arguments or {}).items())]
+        details += [] if run.result is None else [f"result: {dump_json(run.result)}"]
         details.append(": ".join(filter(None, (run.error_type, run.error))))
         rows.append((cells, [line for line in details if line]))
     write_entries(("finished", "task", "job ID", ">attempt", "outcome", ">took", "queue", "worker"), rows)
     if any(has_placeholder(run.arguments) for run in found):
         write_line(ONLY_IDENTIFIERS)
-
-
-def _dump(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False)

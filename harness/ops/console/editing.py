@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
 from harness.core.errors import Refused
 from harness.core.masks import find_masks
 from harness.core.numbers import parse_json
+from harness.core.quoting import dump_json, escape
 from harness.ops.letters.edit import Form, get_changed_names
 
 
@@ -54,7 +54,7 @@ def build_diff(form: Form, arguments: Mapping[str, Any]) -> list[dict[str, str]]
     """Return the old and new value, as JSON, of each argument that differs."""
 
     def show(values: Mapping[str, Any], name: str) -> str:
-        return _dump(values[name]) if name in values else "(not set)"
+        return dump_json(values[name]) if name in values else "(not set)"
 
     return [
         {"name": _key(name), "before": show(form.values, name), "after": show(arguments, name)}
@@ -63,25 +63,20 @@ def build_diff(form: Form, arguments: Mapping[str, Any]) -> list[dict[str, str]]
 
 
 def _key(name: str) -> str:
-    return _dump(name)[1:-1]
+    return dump_json(name)[1:-1]
 
 
 def _is_text(form: Form, name: str) -> bool:
     """Return whether the argument is a string that a textarea returns unchanged. Others are edited as JSON."""
     value = form.values.get(name, "")
     is_string = form.schema["properties"].get(name, {}).get("type") == "string"
-    return is_string and isinstance(value, str) and value.replace("\n", "").isprintable()
+    return is_string and isinstance(value, str) and escape(value, keep="\n") == value
 
 
 def _render(form: Form, name: str) -> str:
     if name not in form.values:
         return ""
-    return str(form.values[name]) if _is_text(form, name) else _dump(form.values[name])
-
-
-def _dump(value: Any) -> str:
-    text = json.dumps(value, ensure_ascii=False, default=str)
-    return text if text.isprintable() else json.dumps(value, default=str)
+    return str(form.values[name]) if _is_text(form, name) else dump_json(form.values[name])
 
 
 def _parse_json(name: str, text: str) -> Any:

@@ -97,10 +97,11 @@ class DeadLetterReview(Collaborator):
         to: Destination | None = None,
         rerun_finished: bool = False,
         in_batches: bool = False,
+        dry_run: bool = False,
     ) -> dict[str, int]:
         """Replay dead letters now, and count the results. Several are listed as a bulk replay.
 
-        Each has its own transaction, unless `in_batches` lets a hundred share one.
+        Each has its own transaction, unless `in_batches` lets a hundred share one. A `dry_run` changes nothing.
         """
         ids = read_ids(ids, "ids")
         self._authorize(ids, *_replay_permissions(to))
@@ -115,9 +116,11 @@ class DeadLetterReview(Collaborator):
         events = self.harness.events
         try:
             where = (database, self.store, self.service, ids, self.actor, events)
-            return replay_many(*where, note, reason, to=to, rerun_finished=rerun_finished, in_batches=in_batches)
+            return replay_many(
+                *where, note, reason, to=to, rerun_finished=rerun_finished, in_batches=in_batches, dry_run=dry_run
+            )
         finally:
-            if len(results) > 1 and Result.replayed in results.values():
+            if len(results) > 1 and Result.replayed in results.values() and not dry_run:
                 # The replays are committed and audited. Losing this summary of them is no reason to fail.
                 with suppress(DatabaseUnavailable, DBAPIError), database.begin("record_bulk") as session:
                     self.store.get(BulkQueries).record(
@@ -125,13 +128,20 @@ class DeadLetterReview(Collaborator):
                     )
 
     @requiring_audit()
-    def discard_many(self, ids: Sequence[int], reason: str, *, progress: Progress | None = None) -> dict[str, int]:
-        """Discard dead letters now, one transaction each, and count the results."""
+    def discard_many(
+        self,
+        ids: Sequence[int],
+        reason: str,
+        *,
+        progress: Progress | None = None,
+        in_batches: bool = False,
+        dry_run: bool = False,
+    ) -> dict[str, int]:
+        """Discard dead letters now, and count the results. The options are those of `replay_many`."""
         ids = read_ids(ids, "ids")
         self._authorize(ids, Permission.discard)
-        return discard_many(
-            self.scope.database, self.store, self.service, ids, self.actor, self.harness.events, reason, progress
-        )
+        where = (self.scope.database, self.store, self.service, ids, self.actor, self.harness.events)
+        return discard_many(*where, reason, progress, in_batches=in_batches, dry_run=dry_run)
 
     def _authorize(self, ids: Sequence[int], *permissions: Permission) -> None:
         self.scope.require(Permission.view)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -20,12 +19,11 @@ from harness.core.errors import Refused
 from harness.core.outcome import Discarded, Events, Replayed
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
+from harness.ops.letters.batches import discard_all, requeue_all
 from harness.ops.letters.bulk_queries import ActState, BulkQueries, BulkRequest, Leased, ReplayCounts
 from harness.ops.letters.replay import WAIT_MS_OF_MANY, Result, check_reason, discard, replay
-from harness.ops.letters.replay_batches import requeue_all
 from harness.store.audit import Action
 from harness.store.dead_letters import Destination
-from harness.store.fence import FenceState
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
@@ -202,14 +200,7 @@ def _process_batch(database: Database, store: Store, service: str, events: Event
             if replays:
                 requeue_all(session, store, ids, operation.actor, operation.reason)
             else:
-                remembered = defaultdict(list)
-                for letter in letters:
-                    remembered[store.remember(letter.task)].append(letter.id)
-                for seconds, group in remembered.items():
-                    store.get(BulkQueries).set_fences(session, group, FenceState.DEAD, seconds)
-                reason = check_reason(operation.reason or "")
-                store.dead_letters.audit_all(session, ids, operation.actor, Action.discarded, reason)
-                store.dead_letters.discard(session, ids, actor=operation.actor, reason=reason)
+                discard_all(session, store, letters, operation.actor, check_reason(operation.reason or ""))
             store.get(BulkQueries).note_all(
                 session, operation.id, ids, str(Result.replayed if replays else Result.discarded)
             )

@@ -336,7 +336,8 @@ class BulkQueries:
         held = [*session.execute(text(fences), {"ids": letter_ids, "service": service}).scalars()]
         # A separate statement, so that its snapshot is taken after the fences are locked.
         ready = f"""
-            SELECT d.id, d.job_id, d.replays, CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
+            SELECT d.id, d.job_id, d.task, d.replays,
+                   CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
             FROM {self.letters} d
             WHERE d.id = ANY(:held) AND d.status = 'pending_review' AND d.reason <> 'swallowed' AND {_CAN_BE_SENT}
               AND (SELECT 1 FROM {self.inbox} i WHERE i.consumer = d.consumer AND i.job_id = d.job_id) IS NULL

@@ -44,14 +44,9 @@ class CopyEmptier(Collaborator):
                 for kind, (table, rows, _) in _PENDING.items()
             }
 
-    @requiring_audit()
-    def empty(self, database: str, reason: str) -> dict[str, int]:
-        """Stop the pending work in one transaction, and return the counts. The fences stay.
-
-        Raises:
-            Refused: The database has another name, or a worker is live. Nothing was changed.
-        """
-        reason = check_reason(reason)
+    def check(self, database: str, reason: str) -> None:
+        """Raise Refused if `empty` would."""
+        check_reason(reason)
         with self.scope.begin() as session:
             self._authorize(session, database)
             if live := find_live_services(session, self.store.tables):
@@ -59,6 +54,17 @@ class CopyEmptier(Collaborator):
                     f"Nothing was changed: processes of {', '.join(live)} have used this database in the last {ALIVE} "
                     "seconds. If it is a copy, stop its workers and wait that long."
                 )
+
+    @requiring_audit()
+    def empty(self, database: str, reason: str) -> dict[str, int]:
+        """Stop the pending work in one transaction, and return the counts. The fences stay.
+
+        Raises:
+            Refused: The database has another name, or a worker is live. Nothing was changed.
+        """
+        self.check(database, reason)
+        reason = reason.strip()
+        with self.scope.begin() as session:
             counts = {}
             for kind, (table, rows, change) in _PENDING.items():
                 name = self._qualify(table)

@@ -48,6 +48,8 @@ NEEDS_OWNER = (
     "Nothing was erased: this requires the role that owns the tables. Run the command with HARNESS_DATABASE_URL set to "
     "that role's URL for the app's database."
 )
+_RUNNING = "Jobs that were running, or have arrived since. Erase again when they have finished."
+_HISTORY_DENIED = "The runs in the history, because this role may not update run_batches."
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,15 +124,8 @@ class Eraser(Collaborator):
             Refused: There are unfinished jobs, and `unfinished` is false. Nothing was changed.
         """
         subject, reason = self._authorize(job_id, tenant), check_reason(reason)
-        copies = self.count(job_id=job_id, tenant=tenant)
-        if (copies.waiting or copies.open_dead_letters) and not unfinished:
-            raise Refused(
-                f"Nothing was erased, because some jobs have not finished: {copies.waiting} waiting, and "
-                f"{copies.open_dead_letters} with an open dead letter. To give them up as well, pass --unfinished."
-            )
+        self._check(self.count(job_id=job_id, tenant=tenant), unfinished=unfinished)
         with self.scope.begin() as session:
-            if not self._sql.may_delete_messages(session):
-                raise Refused(NEEDS_OWNER)
             about: dict[str, Any] = {"job_id": subject.job_id, "tenant": tenant, "details": {"all": True}}
             about["reason"] = reason
             self.store.audit.write(session, service=self.service, actor=self.actor, action=Action.erased, **about)
@@ -149,11 +144,40 @@ class Eraser(Collaborator):
             erased.counts["runs"] = erase_runs(self.scope, subject, lineage)
             erased.notes.append(UNREACHABLE_WORKERS)
         elif is_history_denied(self.scope):
-            erased.remains.append("The runs in the history, because this role may not update run_batches.")
+            erased.remains.append(_HISTORY_DENIED)
         if lineage is not None:
             erased.notes.append(UNTRACEABLE)
-        erased.remains.extend(self._describe_remains(subject))
+        left = self.count(job_id=job_id, tenant=tenant)
+        if left.waiting or left.running or left.dead_letters or left.audit_messages:
+            erased.remains.append(_RUNNING)
+        erased.remains.extend(self._describe_unreachable(subject))
         return erased
+
+    def rehearse(
+        self, reason: str, *, job_id: str | None = None, tenant: str | None = None, unfinished: bool = False
+    ) -> list[str]:
+        """Make the checks of `erase`, and describe the copies that it would leave. Changes nothing."""
+        subject = self._authorize(job_id, tenant)
+        check_reason(reason)
+        copies = self.count(job_id=job_id, tenant=tenant)
+        self._check(copies, unfinished=unfinished)
+        lineage = self._trace(subject)
+        return [
+            *([] if lineage is None else lineage.describe_unfinished()),
+            *([_HISTORY_DENIED] if is_history_denied(self.scope) else []),
+            *([_RUNNING] if copies.running else []),
+            *self._describe_unreachable(subject),
+        ]
+
+    def _check(self, copies: Copies, *, unfinished: bool) -> None:
+        if (copies.waiting or copies.open_dead_letters) and not unfinished:
+            raise Refused(
+                f"Nothing was erased, because some jobs have not finished: {copies.waiting} waiting, and "
+                f"{copies.open_dead_letters} with an open dead letter. To give them up as well, pass --unfinished."
+            )
+        with self.scope.begin() as session:
+            if not self._sql.may_delete_messages(session):
+                raise Refused(NEEDS_OWNER)
 
     def _authorize(self, job_id: str | None, tenant: str | None) -> Subject:
         self.scope.require_everything(Permission.audit, Permission.discard)
@@ -234,11 +258,8 @@ class Eraser(Collaborator):
                 fences = f"{visit.result} once() fences in {visit.name}"
                 yield f"The names in {fences}, until harness_processed_ttl has passed."
 
-    def _describe_remains(self, subject: Subject) -> list[str]:
-        left = self.count(job_id=subject.job_id, tenant=subject.tenant)
-        remains = []
-        if left.waiting or left.running or left.dead_letters or left.audit_messages:
-            remains.append("Jobs that were running, or have arrived since. Erase again when they have finished.")
+    def _describe_unreachable(self, subject: Subject) -> list[str]:
+        remains: list[str] = []
         with self.scope.begin() as session:
             remains.extend(
                 f"{task.task} {task.job_id} ({task.place}). Erase again when it has finished or been revoked."

@@ -135,12 +135,7 @@ class Leaver(Collaborator):
                 different jobs have one ID. Nothing was changed.
         """
         found = self.count()
-        self._check_stopped(found)
-        if found.ordered_tasks and not ignore_order:
-            raise Refused(
-                f"Nothing was changed: {found.ordered_tasks} of the jobs wait for an earlier job of their ordering "
-                "key, and plain Celery would not wait. Let a worker finish them, or add --ignore-order."
-            )
+        self.check(found, ignore_order=ignore_order)
         self._delete_obsolete()
         found.waiting_tasks = found.other_messages = 0
         after = 0
@@ -151,7 +146,8 @@ class Leaver(Collaborator):
                 entry.delete()  # unlike a bulk delete, this tells a running beat
         return found
 
-    def _check_stopped(self, found: Departure) -> None:
+    def check(self, found: Departure, *, ignore_order: bool) -> None:
+        """Raise Refused if `leave` must not start with these counts."""
         if is_postgresql(self.harness.app.conf):
             raise Refused("Nothing was changed: plain Celery cannot use harness://. Set the new broker's URL first.")
         with self.scope.begin() as session:
@@ -165,6 +161,11 @@ class Leaver(Collaborator):
             raise Refused(
                 f"Nothing was changed: {found.running_tasks} of the tasks are in the broker or were interrupted, so "
                 "sending them again could run them twice. Let a worker finish them, and then stop it."
+            )
+        if found.ordered_tasks and not ignore_order:
+            raise Refused(
+                f"Nothing was changed: {found.ordered_tasks} of the jobs wait for an earlier job of their ordering "
+                "key, and plain Celery would not wait. Let a worker finish them, or add --ignore-order."
             )
 
     def _is_ours(self) -> ColumnElement[bool]:

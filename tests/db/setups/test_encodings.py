@@ -14,7 +14,7 @@ from harness.db.encoding import Charset
 from harness.db.encoding_names import normalize_encoding
 from harness.db.session import guarded
 from harness.db.urls import with_driver
-from harness.ops.letters.replay_batches import BATCH_SIZE
+from harness.ops.letters.batches import BATCH_SIZE
 from harness.schema.migrations import upgrade
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
 from tests.db.setups.deployment import Shop, change_url, count, create_accounts

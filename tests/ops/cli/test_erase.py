@@ -44,11 +44,12 @@ def test_no_copy_remains_and_the_log_verifies(place, shell, subject):
     shell("audit", "seal")
     everywhere, command = tables_with(place, "erase-me"), ("erase", *subject, "--reason", "request 17")
     assert len(everywhere) >= 8
-    assert shell.json(*command) | {"dead_letters": 2, "audit_messages": 2, "waiting": 1} == shell.json(*command)
+    assert shell.json(*command, code=1).items() >= {"dead_letters": 2, "audit_messages": 2, "waiting": 1}.items()
     assert "--unfinished" in shell(*command, "--yes", code=1).stderr
     assert tables_with(place, "erase-me") == everywhere
 
     code = 4 if "--tenant" in subject else 0  # the other received messages might be this tenant's too
+    assert shell.json(*command, "--unfinished", code=code)["dry_run"]
     assert shell.json(*command, "--yes", "--unfinished", code=code)["dead_letters"] == 3
     assert (tables_with(place, "erase-me"), tables_with(place, "keep-me")) == (set(), everywhere | {"cause_tenants"})
     assert place.one("SELECT count(*) FROM core.dead_letters") == 6

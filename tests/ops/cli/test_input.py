@@ -1,5 +1,6 @@
 """Commands accept what people type and what the harness prints, and print user text inertly."""
 
+import json
 import shlex
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -127,3 +128,50 @@ def test_identity_with_one_tenant_and_permission_has_no_others():
     identity = Identity("kim", Permission.view_payload, "acme")
     assert not identity.may(Permission.view)
     assert identity.tenants_for(Permission.view_payload).names == {"acme"}
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("erase --job-id a --job-id b --job-id=c --reason x --yes", "--job-id was given 3 times"),
+        ("dead-letters discard --error a --error b --note x --yes", "--error was given 2 times"),
+        ("console token create kim --expires 1d --expires 2d", "--expires was given 2 times"),
+        ("limits --json list", "--json does not apply to `list`"),
+        ("dead-letters replay all", "write --status pending_review instead"),
+        ("dead-letters replay 5-10", "Ranges are not supported, so list each ID: $(seq 5 10)"),
+        ("dead-letters replay 5,6", "Pass each ID as a separate word: 5 6"),
+    ],
+)
+def test_command_names_what_it_cannot_apply(shell, words, expected):
+    assert expected in " ".join(shell(*words.split(), code=2).stderr.split())
+
+
+def test_next_page_command_replaces_its_cursor(shell, place):
+    for job_id in "abc":
+        place.dead(job_id)
+    words = ["dead-letters", "list", "--argument", "account=7", "--argument", "account=7", "--limit", "1"]
+    for cursor in (3, 2):
+        words = shell(*words).stdout.rpartition("next page: celery -A yourapp harness ")[2].split()
+        assert words[-4:] == ["--limit", "1", "--before", str(cursor)]
+
+
+def test_show_escapes_only_control_and_direction_characters(shell, place):
+    text = "می\u200cخواهم 10\u202f000 \u202e\x9b"
+    place.dead("a")
+    place.run("UPDATE core.dead_letters SET payload = :it", it=json.dumps({"args": [text], "kwargs": {}}))
+    shown = shell("dead-letters", "show", 1).stdout.partition("\narguments\n")[2].partition("\n\n")[0]
+    assert json.loads(shown) == {"args": [text]}
+    assert "می\u200cخواهم 10\u202f000 \\u202e\\u009b" in shown
+
+
+@pytest.mark.parametrize("verb", [("replay",), ("discard", "--note", "x")])
+def test_dry_run_gives_the_real_results_and_exit_code(shell, place, verb):
+    ids = [place.dead(job_id) for job_id in ("open", "done", "closed")]
+    place.done("done")
+    shell("dead-letters", "discard", ids[2], "--note", "x")
+    entries = place.one("SELECT count(*) FROM core.audit_log")
+    assert "would" not in shell("dead-letters", *verb, 40017, "--dry-run", code=3).stdout
+    assert "--expect 2, but 1" in shell("dead-letters", *verb, ids[0], "--expect", 2, "--dry-run", code=1).stderr
+    dry = shell.json("dead-letters", *verb, *ids, "--dry-run", code=4)
+    assert place.one("SELECT count(*) FROM core.audit_log") == entries
+    assert dry["results"] == shell.json("dead-letters", *verb, *ids, code=4)["results"]

@@ -28,7 +28,7 @@ def test_inbox_filters_and_explains_each_wait(place, shell):
     printed = shell("inbox").stdout
     assert ("not ready, again in" in printed, "in the outbox; relay error: NoRoute" in printed) == (True, True)
     assert "cannot be published" in shell("job", "mail-1").stdout
-    assert "not to now" in shell("inbox", "--tenant", "acme", "now", "--task", "pay", code=2).stderr
+    assert "does not apply to `now`" in shell("inbox", "--tenant", "acme", "now", "--task", "pay", code=2).stderr
     assert shell.json("status")["waiting"] == {"queued": 0, "retrying": 2, "scheduled": 1, "held": 0, "stuck": 1}
     assert "no worker is reporting" in shell("status").stdout
 

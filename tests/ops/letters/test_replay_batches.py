@@ -4,8 +4,8 @@ import pytest
 from sqlalchemy import text
 
 from harness.core import failpoints
-from harness.core.outcome import Replayed
-from harness.ops.letters import replay, replay_batches
+from harness.core.outcome import Discarded, Replayed
+from harness.ops.letters import batches, replay
 from harness.store.dead_letters import Destination
 from tests.rigs.dead_letters import SERVICE, message
 
@@ -15,7 +15,7 @@ JOBS = "abcdefg"
 @pytest.fixture
 def ids(place, monkeypatch):
     """Two full batches, and one more dead letter."""
-    for module in (replay, replay_batches):
+    for module in (replay, batches):
         monkeypatch.setattr(module, "BATCH_SIZE", 3)
     return [place.dead(job, message=message("same"), tenant="acme", priority=3, digest=b"d" * 16) for job in JOBS]
 
@@ -100,3 +100,17 @@ def test_lost_reply_to_the_commit_replays_no_job_twice(place, ids, monkeypatch):
     monkeypatch.setattr(failpoints, "watcher", lose_reply)
     assert run(place, ids)[:3] == ["AlreadyReplayed", "DeadLetterChanged", "AlreadyReplayed"]
     assert place.one("SELECT max(replays) FROM core.dead_letters") == 1
+
+
+def test_batch_writes_the_same_rows_as_a_single_discard(place, ids):
+    where = (place.database, place.store, SERVICE, ids, "ann", place.events, "spam")
+    assert replay.discard_many(*where, in_batches=True, dry_run=True)["discarded"] == 7
+    assert place.one("SELECT count(*) FROM core.audit_log") == 0
+    assert replay.discard_many(*where, in_batches=True)["discarded"] == 7
+    assert place.one("SELECT count(DISTINCT xmin::text) FROM core.dead_letters") == 3
+    assert place.emitted == [Discarded(letter_id, "ann", SERVICE) for letter_id in ids]
+    for table in ("processed_jobs", "dead_letters", "audit_log"):
+        rows = place.run(f"SELECT to_jsonb(t) FROM core.{table} t WHERE job_id IS NOT NULL")
+        own = ("id", "xid", "job_id", "letter_id", "at")
+        shared = [{k: v is None if k in own or k.endswith("_at") else v for k, v in row.items()} for (row,) in rows]
+        assert shared == [shared[0]] * 7

@@ -157,6 +157,7 @@ def test_job_does_not_overtake_its_predecessor_unless_allowed(place, shell):
     with place.database.begin() as session:
         for account in (7, 8):
             shell.harness.enqueue(session, shell.app.tasks["pay"].s(account), ordering_key="ledger")
+    assert "--ignore-order" in shell("leave", code=1).stderr
     assert "--ignore-order" in shell("leave", "--yes", code=1).stderr
     assert take_published(shell) == []
     assert shell.json("leave", "--yes", "--ignore-order")["ordered_tasks"] == 1
