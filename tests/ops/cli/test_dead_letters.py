@@ -268,7 +268,12 @@ class Terminal:
 def test_ids_and_filters_intersect(place: Place, shell: Shell) -> None:
     first, second = place.dead("a"), place.dead("b", task="ship")
     found = shell.json("dead-letters", "replay", first, second, "--task", "ship", "--dry-run")
-    assert found == {"matched": 1, "dry_run": True, "results": [{"dead_letter_id": second, "result": "replayed"}], "ids": [second]}
+    assert found == {
+        "matched": 1,
+        "dry_run": True,
+        "results": [{"dead_letter_id": second, "result": "replayed"}],
+        "ids": [second],
+    }
 
 
 @pytest.mark.parametrize("reason", ["", "  ", "\n"])
