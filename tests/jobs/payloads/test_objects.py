@@ -7,8 +7,6 @@ from uuid import UUID, uuid4
 
 import pytest
 from celery import chord, group
-from harness.core.renewal import plan_renewal
-from harness.core.snapshots import take_snapshot
 from kombu.utils import json
 from pydantic import BaseModel, model_validator
 from sqlalchemy import Column, ForeignKey, MetaData, Table, event
