@@ -5,9 +5,9 @@ skips other services, permanent IDs and the fences of open dead letters.
 """
 
 from datetime import datetime, timedelta
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple
 
-from sqlalchemy import CursorResult, Table, text
+from sqlalchemy import Table, text
 from sqlalchemy.orm import Session
 
 from harness.schema.tables import PRUNED_BY, Tables
@@ -32,21 +32,6 @@ class FencePruning:
 
     def __init__(self, tables: Tables) -> None:
         self.table = tables.processed_jobs
-
-    def close_dropped(self, session: Session, service: str, letters: Table, limit: int) -> int:
-        """Close up to `limit` fences of dead jobs that have no open dead letter, and return their number.
-
-        This also reads the fence of each open dead letter that is older than a day, the shortest retention.
-        """
-        name = self.table.fullname
-        statement = text(
-            f"UPDATE {name} SET closed = true WHERE ctid = ANY(ARRAY(SELECT f.ctid FROM {name} f"
-            f" WHERE ({PRUNED_BY}) COLLATE \"C\" IS NULL AND f.processed_at < now() - interval '1 day'"
-            " AND split_part(f.consumer, '/', 1) = :service"
-            f" AND (SELECT 1 FROM {letters.fullname} d WHERE d.consumer = f.consumer AND d.job_id = f.job_id"
-            " AND d.resolved_at IS NULL) IS NULL LIMIT :limit FOR UPDATE OF f SKIP LOCKED))"
-        )
-        return cast(CursorResult[Any], session.execute(statement, {"service": service, "limit": limit})).rowcount
 
     def keep(self, session: Session, consumer: str, remember: float, ttl: timedelta) -> None:
         """Apply a job's current retention to fences written before it was set. Locked rows are skipped."""

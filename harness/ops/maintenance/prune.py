@@ -103,18 +103,6 @@ def prune(
     return run.counts
 
 
-def close_dropped_fences(database: Database, store: Store, service: str, batch: int = 10_000) -> None:
-    """Make the fences of dropped jobs prunable. Releases before 0.8 left them waiting for a dead letter to close."""
-    closed = batch
-    try:
-        while closed == batch:
-            with database.begin("prune") as session:
-                store.fence.set_lock_timeout(session, 5000)
-                closed = store.get(FencePruning).close_dropped(session, service, store.dead_letters.table, batch)
-    except DBAPIError as error:
-        log.error("prune: cannot close the fences of dropped jobs: %s", error.orig)
-
-
 def prune_received(database: Database, store: Store, service: str, kept: timedelta | None) -> int:
     """Record the outcomes of received messages, delete those older than `kept` (None: all) and return their number.
 

@@ -7,8 +7,9 @@ from celery import Celery
 from harness import Harness
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
+from harness.schema import migrations
 from harness.store.fence import FenceState
-from tests.rigs.dead_letters import SERVICE
+from tests.rigs.dead_letters import SERVICE, Place
 from tests.rigs.forked import celery
 from tests.rigs.specification import broker_url, sender, worker
 from tests.rigs.workers import ROOT, until
@@ -67,7 +68,6 @@ def test_every_ending_is_forgotten_except_an_open_dead_letter(worker, sender, st
     sender.send_task("harness.discard", [unwanted, "not needed"])
     until(lambda: [letter.job_id for letter in state.letters() if not letter.resolved_at] == ["open"])
     until(lambda: not state.sql("SELECT FROM core.inbox"))
-    state.sql("INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES ('by 0.7', 'shop/remind', 'dead')")
 
     pass_a_year(state)
     sender.send_task("harness.prune")
@@ -75,15 +75,14 @@ def test_every_ending_is_forgotten_except_an_open_dead_letter(worker, sender, st
     assert state.fence("open") == "dead"
 
 
-def test_repair_of_dropped_fences_leaves_open_dead_letters_and_other_services(place):
-    for job_id, service in [("ours", SERVICE), ("theirs", "shop")]:
-        place.fence(job_id, FenceState.DEAD, service=service)
+def test_migration_closes_dropped_fences_and_leaves_those_of_open_dead_letters(empty_database):
+    migrations.upgrade(empty_database, revision="0052")
+    place = Place(empty_database)
+    place.fence("dropped", FenceState.DEAD)
     place.dead("open")
     place.run("UPDATE core.processed_jobs SET processed_at = now() - interval '8 days'")
+    migrations.upgrade(empty_database)
     with closing(Harness(Celery(SERVICE, broker="memory://", set_as_current=False), database_url=place.url)) as harness:
-
-        @harness.job(shared=False, on_expired="drop")
-        def remind(): ...
-
         assert Admin(harness, Identity.superuser("ann")).maintenance.prune()["fences"] == 1
-    assert sorted(place.run("SELECT job_id, closed FROM core.processed_jobs")) == [("open", None), ("theirs", None)]
+    assert place.run("SELECT job_id, closed FROM core.processed_jobs") == [("open", None)]
+    place.database.dispose()
