@@ -164,7 +164,7 @@ _RESOLVED = {
     "retrying": "Few of its jobs are waiting for a retry. The others have succeeded, or are dead letters.",
     "queue": "The queue has caught up, or is paused.",
     "silent": "The process is running again.",
-    "older": "Every worker and relay enforces them.",
+    "older": "Every worker and relay enforces them.",  # 0.12 may have left this alert open
     "hung": "Its runs have ended, or show progress again.",
     "missed": "It has succeeded, or was paused, changed or removed.",
     "unattended": "The queue has a worker, or is empty or paused.",

@@ -15,7 +15,7 @@ from harness.runtime import Runtime
 #: Seconds to wait for replies to each request. It is repeated, because a blocked worker takes a moment to listen.
 TIMEOUTS = (1.0, 2.0, 4.0)
 SILENCE = (
-    "A worker does not answer if it is down or shutting down, has remote control turned off, runs an older release, "
+    "A worker does not answer if it is down or shutting down, has remote control turned off, "
     "or is blocked by C code on a pool other than prefork."
 )
 

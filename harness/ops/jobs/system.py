@@ -107,7 +107,7 @@ class System(Collaborator):
         t = self.store.dead_letters.table
         query = select(t.c.task, func.count()).where(*Filter(reason=Reason.crashed).terms(t, self.service))
         with self.scope.begin() as session:
-            return dict(session.execute(query.group_by(t.c.task)).tuples().all())
+            return dict(session.execute(query.group_by(t.c.task)).all())
 
     def search_queues(self, job_id: str) -> QueueSearch:
         """Look for a job in every queue that the app or one of its live workers knows."""

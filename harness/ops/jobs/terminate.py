@@ -122,7 +122,7 @@ def _find_ending(harness: Runtime, job_id: str, task: str, workers: set[str], ti
 
 
 def _has_left_statement(replies: dict[str, list[Any]]) -> bool:
-    """Return whether a run has ended without its statement. The workers of older releases do not say."""
+    """Return whether a run has ended without its statement."""
     return any(run.get("has_left_statement") for runs in replies.values() for run in runs)
 
 

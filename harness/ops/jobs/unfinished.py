@@ -139,15 +139,13 @@ class UnfinishedTasks(Collaborator):
         return self._select(sorted(tasks, key=lambda task: task.eta or task.since or task.seen_at))
 
     def count_held(self, *, with_silent: bool = False) -> dict[str, Count]:
-        """Count the tasks that workers hold, by state. What a silent worker or one of 0.5.0 holds is unknown.
+        """Count the tasks that workers hold, by state. What a silent worker holds is unknown.
 
         `with_silent` adds what a silent worker listed, but not its other tasks, which may have moved on unnoticed.
         """
         live = [report for report in self._reports if report["age"] <= ALIVE]
         silent = [report["unfinished"] for report in self._reports if report["age"] > ALIVE and "unfinished" in report]
-        has_older = bool(self.harness.settings.track) and any("unfinished" not in report for report in live)
-        is_known = self.scope.sees_all_levels and not has_older
-        is_known = is_known and not any(report["is_name_shared"] for report in live)
+        is_known = self.scope.sees_all_levels and not any(report["is_name_shared"] for report in live)
         listed = [task for task in self.list_held() if with_silent or not task.last_reported_at]
         counts = {}
         for state in HELD:

@@ -21,15 +21,15 @@ LISTED_FOR = 3600.0
 #: Seconds to wait for a worker to confirm a command.
 REPLY_TIMEOUT = 10.0
 
-WorkerState = Literal["consuming", "drained", "stopping", "not consuming", "not responding", "unknown"]
+WorkerState = Literal["consuming", "drained", "stopping", "not consuming", "not responding"]
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerStatus:
-    """A worker, as of its last report. Fields are null if its release does not report them.
+    """A worker, as of its last report.
 
-    One that is `not consuming` has lost its event loop or its broker. A silent worker of 0.5.0 is `unknown`, because
-    it does not report a clean shutdown. `queues`, `busy` and `held` require access to every task. With
+    One that is `not consuming` has lost its event loop or its broker.
+    `queues`, `busy` and `held` require access to every task. With
     `is_name_shared`, several workers have just reported under this name, and these are the figures of one.
     """
 
@@ -103,7 +103,7 @@ class Workers(Collaborator):
 
 def _get_state(report: dict[str, Any]) -> WorkerState:
     if report["age"] > ALIVE:
-        return "not responding" if "versions" in report else "unknown"
+        return "not responding"
     if report.get("is_stopping"):
         return "stopping"
     if report.get("is_stalled"):

@@ -381,8 +381,7 @@ _NEWEST = f"""
     WHERE t.cause_id = f.id AND {_IN_TENANTS.format(tenant="t.tenant")} ORDER BY died_at DESC NULLS LAST LIMIT 1"""
 
 # The worker marks the failure. An alert pass marks the cause, which also covers the dead letters of earlier releases.
-# Older schemas lack that column.
-_IS_MARKED = "to_jsonb(c) @> jsonb_build_object('is_expected', true)"
+_IS_MARKED = "coalesce(c.is_expected, false)"
 _HAS_MARKED_FAILURE = f"failures -> -1 -> '{IS_EXPECTED}' IS NOT NULL"
 _IS_EXPECTED = f"""CASE WHEN starts_with(c.consumer, c.service || '/{TRACKED}') THEN
     {_IS_MARKED} OR EXISTS (SELECT FROM {{letters}} WHERE id = l.newest AND {_HAS_MARKED_FAILURE})

@@ -97,7 +97,7 @@ def _add_pass_age(harness: Runtime, database: Database, part: Part) -> Part:
             heartbeats = harness.store.heartbeats.seen(session, settings.service)
     except (DatabaseUnavailable, DBAPIError) as error:
         return Part(part.name, False, f"unknown: {summarize_error(error)}")
-    # The watch process of an older release records no passes.
+    # A watch process whose role may not write `alert_passes` shows only in its heartbeat.
     ages = [seen.age for seen in heartbeats if seen.role == WATCH] + ([] if age is None else [age])
     if ages and min(ages) > 2 * max(MAX_HEARTBEAT_AGE, settings.alert_every or 0.0):
         return Part(part.name, False, f"last evaluated {min(ages):.0f} s ago: no watch process or stand-in is running")

@@ -67,7 +67,7 @@ class ExternalQueues:
                 "not sent. Enqueue it without ordering_key, or give both apps the same database and schema."
             )
             return Misrouted(Kind.broker, row, text)
-        # Workers of earlier releases take some seconds to report their queues.
+        # A worker's report of its queues can be some seconds late.
         if row.dispatches <= MAX_UNANSWERED or time.time() - row.available_at.timestamp() < ALIVE:
             return None
         if not self._has_other_consumer(queue):
