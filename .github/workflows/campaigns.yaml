@@ -43,13 +43,3 @@ jobs:
           sudo systemctl stop prometheus  # a campaign starts its own
       # With CI=true, pytest would reject a missing browser or Prometheus, which the CI workflow covers.
       - run: env -u CI make campaign NAME=${{ matrix.name }}
-
-  compat-release:
-    runs-on: ubuntu-latest
-    timeout-minutes: 180
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0
-      - uses: ./.github/actions/servers
-      - run: env -u CI make compat-release

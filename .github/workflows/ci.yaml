@@ -36,8 +36,6 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run ${{ matrix.part }}
-      - if: matrix.part == '3/3'
-        run: make compat-release CHANGED=1
 
   # The README's command, with only the packages that it installs itself and no optional server.
   short:

@@ -37,7 +37,7 @@ _DATE_OR_TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")
 class Serialized:
     """A value that holds its models as JSON, and restores their unset fields when it is read."""
 
-    #: Assigned only if there are marks, because an earlier release cannot unpickle it.
+    #: Assigned only if there are marks.
     _marks: Marks
     __slots__ = ("_marks",)
 

@@ -2,7 +2,6 @@
 
 import traceback
 from collections.abc import Callable
-from threading import Thread
 from typing import Any
 
 import pytest
@@ -197,83 +196,11 @@ def test_empty_retry_option_allows_explicit_retries() -> None:
     assert classify(error, retry=()).kind is Kind.transient
 
 
-def takes_one(one: int) -> None: ...
-
-
-def decorated(*args: Any, **kwargs: Any) -> Any:
-    return takes_one(*args, **kwargs)
-
-
-def wraps_a_bug() -> None:
-    try:
-        takes_one()  # type: ignore[call-arg]
-    except TypeError as error:
-        raise CardError from error
-
-
-def fails_while_handling_bug() -> None:
-    try:
-        unknown_name  # type: ignore[name-defined]  # noqa: B018
-    except NameError:
-        raise CardError  # noqa: B904
-
-
-def finds_no_row() -> None:
-    for _ in []:
-        last = 1
-    takes_one(last)
-
-
-def raises_type_error() -> None:
-    raise TypeError("order() missing 1 required positional argument: 'price'")
-
-
-ANSWER: dict[str, Any] = {"error": "try later"}
-BUGS: list[Callable[[], Any]] = [
-    lambda: unknown_name,  # type: ignore[name-defined]  # noqa: F821
-    lambda: takes_one(),  # type: ignore[call-arg]
-    lambda: takes_one(1, 2),  # type: ignore[call-arg]
-    lambda: takes_one(two=2),  # type: ignore[call-arg]
-    lambda: takes_one(1, one=1),  # type: ignore[misc]
-    lambda: decorated(two=2),
-    lambda: CardError(closed=True),
-    lambda: len(),  # type: ignore[call-arg]
-    lambda: pow(1),  # type: ignore[call-overload]
-    lambda: Signature.of(takes_one, {}, injekted=True),  # type: ignore[call-arg]
-    wraps_a_bug,
-    lambda: throw(ExceptionGroup("several", [ValueError(), caught(lambda: takes_one())])),  # type: ignore[call-arg]
-]
-NOT_BUGS: list[Callable[[], Any]] = [
-    lambda: None + 1,  # type: ignore[operator]
-    lambda: None.name,  # type: ignore[attr-defined]
-    lambda: {"name": None}["name"](),  # type: ignore[misc]
-    lambda: int(None),  # type: ignore[call-overload]
-    lambda: {}["name"],
-    finds_no_row,
-    raises_type_error,
-    # The data may be valid on the next attempt.
-    lambda: takes_one(**ANSWER),
-    # Errors in evaluated input or inside a library.
-    lambda: eval("unknown_name"),
-    lambda: exec(compile("unknown_name", __file__, "exec"), {}),
-    lambda: sorted(None, key=takes_one),  # type: ignore[call-overload]
-    lambda: Thread(target=takes_one).run(),
-    fails_while_handling_bug,
-]
-
-
-@pytest.mark.parametrize("fails", BUGS)
-def test_programming_errors_are_permanent(fails: Callable[[], Any]) -> None:
+@pytest.mark.parametrize("fails", [lambda: unknown_name, lambda: len()])  # noqa: F821
+def test_programming_errors_are_retried_unless_declared_permanent(fails: Callable[[], Any]) -> None:
     error = caught(fails)
-    assert classify(error, retry_bugs=False).kind is Kind.permanent, error
     assert classify(error).kind is Kind.transient
-    assert classify(error, retry=(NameError, TypeError, Exception), retry_bugs=False).kind is Kind.transient
-
-
-@pytest.mark.parametrize("fails", NOT_BUGS)
-def test_data_dependent_errors_are_transient(fails: Callable[[], Any]) -> None:
-    error = caught(fails)
-    assert classify(error, retry_bugs=False).kind is Kind.transient, error
+    assert classify(error, (NameError, TypeError)).kind is Kind.permanent
 
 
 def test_cyclic_and_long_cause_chains_terminate() -> None:

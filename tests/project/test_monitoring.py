@@ -2,27 +2,11 @@
 
 import subprocess
 import sys
-from importlib import import_module
 
 import pytest
 
 from harness import monitoring
 from harness.core import outcome
-
-#: The paths that released guides have shown.
-DEEP_PATHS = {
-    "harness.core.outcome": "Event JobDead",
-    "harness.ops.console.app": "create_app",
-    "harness.ops.console.identity": "Identity Permission",
-    "harness.ops.metrics.collector": "AsgiApp ServiceMetrics wsgi_app",
-}
-
-
-@pytest.mark.parametrize(("module", "names"), DEEP_PATHS.items())
-def test_short_and_deep_paths_give_the_same_objects(module: str, names: str) -> None:
-    for name in names.split():
-        assert name in monitoring.__all__
-        assert getattr(monitoring, name) is getattr(import_module(module), name)
 
 
 def test_every_event_is_exported() -> None:

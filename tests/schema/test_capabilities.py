@@ -9,9 +9,8 @@ from sqlalchemy import text
 
 from harness.db.direct import DirectSql
 from harness.schema import capabilities
-from harness.schema.capabilities import MissingMigration, Revision, has, require
+from harness.schema.capabilities import MissingMigration, has, require
 from harness.schema.migrations import upgrade
-from harness.schema.revisions import OLDEST
 from harness.schema.tables import tables_of
 from tests.rigs.dead_letters import Place
 
@@ -59,17 +58,6 @@ def test_role_needs_every_privilege(place: Place, role: str) -> None:
         assert (has(session, "core.claim_job()"), has(session, "core.claim_job()", "EXECUTE")) == (True, False)
         with pytest.raises(MissingMigration, match=r"needs UPDATE on core\.pauses.*--grants"):
             require(session, TABLES.pauses, "UPDATE", feature="pause")
-
-
-def test_revision_is_compared_with_the_schemas_version(place: Place, role: str) -> None:
-    with place.database.begin() as session:
-        assert [has(session, Revision("core", number)) for number in ("0005", OLDEST, "9001")] == [True, True, False]
-        with pytest.raises(MissingMigration, match=r"^novelty needs revision 9001, .* harness migrate$"):
-            require(session, Revision("core", "9001"), feature="novelty")
-        session.execute(text(f"SET LOCAL ROLE {role}"))
-        capabilities.forget(session)
-        assert not has(session, Revision("core", OLDEST))
-        capabilities.check_schema(session, "core")
 
 
 def test_per_job_lookups_cost_no_round_trip(place: Place, clock: SimpleNamespace, monkeypatch) -> None:

@@ -6,8 +6,8 @@ from tests.suites.durations import STORED, Recorder
 from tests.suites.schedule import Scheduler, parse_part
 from tests.suites.selection import SHORT, Suite, choose_suite
 
-#: The options -m, -k and --lf, and the one with which `make compat-release` runs a whole release.
-SELECTORS = ("markexpr", "keyword", "lf", "differences")
+#: The options -m, -k and --lf.
+SELECTORS = ("markexpr", "keyword", "lf")
 
 
 def add_options(parser: pytest.Parser) -> None:

@@ -1,1 +1,5 @@
-"""Emulate a handler's own commits inside the job's one transaction. New cases need `atomic=False` instead."""
+"""Emulate a handler's own commits inside the job's one transaction.
+
+Without this, ordinary code that commits, rolls back or closes its session would silently save other data than as a
+plain task. New cases need `atomic=False` instead.
+"""

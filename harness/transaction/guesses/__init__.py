@@ -2,8 +2,10 @@
 
 Python does not record whom an asyncio task works for, what an `except` clause is meant to catch, or which state a
 callback depends on. These modules infer it, so that a task behaves in one transaction as it did with its own commits.
-They can be wrong, and each refinement has broken programs that worked. They stay because released programs rely on
-them. Add no module and no case: warn, and name the explicit form (docs/decisions/0016-no-new-guesses.md).
+They can be wrong, and each refinement has broken programs that worked. They stay because ordinary programs are silently
+wrong without them: a callback in a loop would see the last item each time, and a job would lose the work of its
+tasks or cancel those of its clients. Add no module and no case: refuse, and name the explicit form
+(docs/decisions/0016-no-new-guesses.md).
 
 Each guess has an explicit form that makes it unnecessary:
 

@@ -15,7 +15,6 @@ traceback.StackSummary.format_frame_summary = lambda self, frame, **_: (
     f'  File "{Path(frame.filename).name}", line {frame.lineno}, in {frame.name}\n'
 )
 
-import commands  # noqa: E402
 import redis  # noqa: E402
 import shop  # noqa: E402
 from sqlalchemy import create_engine, text  # noqa: E402
@@ -92,6 +91,3 @@ if __name__ == "__main__":
     book.apply_async([shop.BRIEF], task_id="queued", link=step.si().set(task_id="linked"))
     book.apply_async([shop.BRIEF], task_id="brief")
     (folder / "data.jsonl").write_text("".join(json.dumps(record) + "\n" for record in dump()))
-    outputs = {line: commands.run(harness, line) for line in commands.LINES}
-    keys = {line: " ".join(sorted(set(commands.list_keys(output)))) for line, output in outputs.items() if output}
-    (folder / "json_keys.json").write_text(json.dumps(keys, indent=1) + "\n")

@@ -31,7 +31,7 @@ def shell(database):
 
 
 def test_oldest_revision_adds_the_table_that_identifies_it(database):
-    known, query = revisions.revisions(), f"SELECT to_regclass('core.{revisions.OLDEST_TABLE}') IS NOT NULL"
+    known, query = revisions.revisions(), f"SELECT to_regclass('core.{revisions.OLDEST_FUNCTION}') IS NOT NULL"
     downgrade(database, revision=revisions.OLDEST)
     assert run_sql(database, query) == [(True,)]
     downgrade(database, revision=known[known.index(revisions.OLDEST) - 1])
