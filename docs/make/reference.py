@@ -201,6 +201,7 @@ Most applications set one of the first three, and a few of the others:
 | Keywords, which take precedence | `Harness(app, service="billing")` |
 | The environment | `HARNESS_DATABASE_URL` and `HARNESS_ENABLED`, which take precedence, and `HARNESS_METRICS_*` |
 
+Any other spelling of a setting is refused, unless that setting is also given.
 `HARNESS_DATABASE_URL` [does not replace](postgresql.md#which-database-a-command-uses) `sessions=` or `database=`.
 
 A duration is a number in the stated unit, a `timedelta` or a string such as `"5m"`. Retention settings and age filters

@@ -218,9 +218,17 @@ def find_missing_names(row: InboxRow, accept: Any) -> dict[str, str]:
 
 
 def past_times(row: InboxRow) -> list[str]:
-    """Return the constraints that no longer apply: `eta` once the job has waited, `expires` once it has run."""
-    has_run = bool(row.attempts) or has_crashed(row.failures) or row.letter_id is not None
-    return [name for name, is_past in (("eta", row.generation > 0), ("expires", has_run)) if is_past]
+    """Return the constraints that no longer apply: `eta` once the job has waited, `expires` in a replay or rerun."""
+    must_run = row.letter_id is not None or _is_rerun(row)
+    return [name for name, is_past in (("eta", row.generation > 0), ("expires", must_run)) if is_past]
+
+
+def _is_rerun(row: InboxRow) -> bool:
+    """Return whether the job repeats an attempt that a deadlock or a lost worker has cut off."""
+    errors = [each for each in row.failures if each["kind"] != Kind.not_ready]
+    if not errors:
+        return has_crashed(row.failures)
+    return errors[-1]["kind"] == Kind.crashed or errors[-1].get("attempt", 0) > row.attempts
 
 
 def _reject_unencodable(row: InboxRow, error: Exception) -> Rejected:

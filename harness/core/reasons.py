@@ -229,8 +229,8 @@ RULES = {
     ),
     Reason.expired: Rules(
         advice=Advice(
-            "It expired before it ran",
-            "expired before they ran",
+            "It expired while it waited",
+            "expired while they waited",
             "Yes, it runs without the limit",
             "Usually discard.",
         ),

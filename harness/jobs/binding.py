@@ -15,7 +15,6 @@ from harness.core.hints import list_caveats
 from harness.core.validation import Signature
 from harness.delivery.job import Batch, Job
 from harness.delivery.types import CURRENT_DELIVERY
-from harness.jobs import retries
 from harness.jobs.activation import activate, note_job
 from harness.jobs.bases import inherit_app_task, overrides
 from harness.jobs.coroutines import support_coroutines
@@ -25,7 +24,7 @@ from harness.jobs.invocation import intercept_decorated, is_decorated
 from harness.jobs.options import check_options, read_options
 from harness.jobs.options.names import check_names
 from harness.jobs.options.option import warn_once
-from harness.jobs.options.retries import DELAY_OPTIONS
+from harness.jobs.options.retries import BY_POLICY, DELAY_OPTIONS
 from harness.jobs.options.values import spells_flag
 from harness.jobs.transactions import check_transaction_options, is_async
 from harness.runtime import Runtime
@@ -40,7 +39,7 @@ def read_class_options(cls: JobClass) -> None:
     """Note the decorator's options, and move `retry=` and `validate=` aside, so that they hide no method."""
     given = dict(vars(cls)) if vars(cls).get("_decorated") else {}
     cls._first_bind = FirstBind(cls, given["app"]) if "app" in given else None
-    cls.harness_max_retries = given.get("max_retries")
+    cls.harness_max_retries = given.get("max_retries", BY_POLICY)
     cls.harness_delays = {name: given[name] for name in DELAY_OPTIONS if name in given}
     if "retry" in vars(cls) and getattr(cls.retry, "__name__", "") != "retry":
         cls._retry_only = vars(cls)["retry"]
@@ -87,7 +86,7 @@ def _configure(cls: JobClass, base: JobClass, rebased: bool) -> None:
         cls.Strategy = Task.Strategy
         cls.Request = Task.Request
         cls.acks_late = Task.acks_late
-        if cls.max_retries is retries.BY_POLICY:
+        if cls.max_retries is BY_POLICY:
             cls.max_retries = Task.max_retries
         return
     values = read_options(cls)

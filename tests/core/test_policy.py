@@ -75,10 +75,17 @@ def test_capped_window_is_upper_half_of_cap() -> None:
 
 @given(st.floats(1e-3, 1e6), st.floats(1e-3, 1e6), st.integers(1, 10_000))
 def test_windows_never_shrink_or_exceed_cap(base: float, cap: float, n: int) -> None:
+    base, cap = sorted((base, cap))
     wait = backoff(base, cap)
     low, high = wait.window(n)
-    assert 0 < low == high / 2
+    assert base <= low <= high
     assert high <= min(cap, wait.window(n + 1)[1])
+
+
+def test_cap_is_never_below_base() -> None:
+    assert (backoff(base=7200).window(1), backoff(base=900, cap=900).window(3)) == ((7200, 14_400), (900, 900))
+    with pytest.raises(ConfigError, match="cap=60 is below base=120"):
+        backoff(base=120, cap=60)
 
 
 @pytest.mark.parametrize("numbers", [(0, 1), (1, 0), (-1, 1), (float("nan"), 1), (1, float("inf"))])
@@ -171,7 +178,7 @@ def test_policy_reports_tries_and_longest_window() -> None:
 
 @given(st.integers(1, 30), st.floats(0.1, 1000), st.floats(0.1, 1e5))
 def test_total_delay_never_exceeds_longest_window(tries: int, base: float, cap: float) -> None:
-    policy = Policy(stop=stop_after_attempt(tries), wait=backoff(base, cap), reason="a test")
+    policy = Policy(stop=stop_after_attempt(tries), wait=backoff(*sorted((base, cap))), reason="a test")
     decisions = [decide(failed(), attempt, policy) for attempt in range(1, tries + 1)]
     longest = policy.longest_window()
     assert longest is not None

@@ -9,7 +9,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 from tenacity import stop_after_attempt
 
-from harness import JobTask, NotReady, Policy, RetryLater
+from harness import ConfigError, JobTask, NotReady, Policy, RetryLater, UsageError
 from harness.testing import delays
 from tests.testing.conftest import app, harness, harness_app, harness_database_url
 
@@ -18,7 +18,7 @@ __all__ = ["app", "harness", "harness_app", "harness_database_url"]
 FOUR = Policy(stop=stop_after_attempt(4), reason="test")
 
 
-def do_nothing(): ...
+def do_nothing(task=None): ...
 
 
 class Careful(JobTask):
@@ -58,11 +58,13 @@ def count_attempts(harness, harness_jobs):
         ({"max_retries": 2, "bind": True}, 5),
         ({"max_retries": 2, "autoretry_for": (OSError,)}, 5),
         ({"max_retries": 2, "base": Retrying}, 5),
-        ({"max_retries": 0, "policy": FOUR}, 4),
-        ({"max_retries": None}, 5),
-        ({"max_retries": False}, 5),
-        ({"max_retries": -1}, 5),
-        ({"base": Careful}, 5),
+        ({"max_retries": 3, "policy": FOUR}, 4),
+        ({"max_retries": 0, "policy": FOUR, "bind": True}, 4),
+        ({"max_retries": 1, "policy": Policy(not_ready_deadline=60)}, 2),
+        ({"max_retries": None, "bind": True}, 5),
+        ({"base": Careful}, 2),
+        ({"base": Careful, "max_retries": 2}, 3),
+        ({"base": Careful, "policy": FOUR}, 4),
     ],
     ids=lambda value: (
         " ".join(f"{k}={v}" if k == "max_retries" else k for k, v in value.items()) if isinstance(value, dict) else None
@@ -93,19 +95,40 @@ def test_policy_of_the_queue_overrides_max_retries(app, harness):
     assert (len(delays(job)), len(delays(job, queue="slow"))) == (1, 3)
 
 
-@pytest.mark.parametrize("options", [{}, {"max_retries": 2}])
-def test_annotation_is_not_the_jobs_own_max_retries(app, harness, options):
-    app.conf.task_annotations = {"*": {"max_retries": 0}}
-    assert len(delays(harness.job(name="job", shared=False, **options)(do_nothing))) == 4
+@pytest.mark.parametrize(
+    ("options", "retries"),
+    [({}, 1), ({"max_retries": 1}, 1), ({"base": Careful}, 1), ({"max_retries": 2, "bind": True}, 4)],
+)
+def test_annotation_applies(app, harness, options, retries):
+    app.conf.task_annotations = {"*": {"max_retries": 1}}
+    assert len(delays(harness.job(name="job", shared=False, **options)(do_nothing))) == retries
 
 
-def test_retries_that_would_outlast_the_fence_are_ignored_with_a_warning(harness, caplog):
+@pytest.mark.parametrize(
+    ("annotated", "options", "problem"),
+    [
+        ({"max_retries": 10}, {"max_retries": 0}, "task_annotations replaces its max_retries=0 with 10"),
+        ({"max_retries": 10}, {"max_retries": 0, "bind": True}, "task_annotations replaces"),
+        ({"max_retries": 10}, {"policy": FOUR}, "in task_annotations contradicts the stop="),
+        ({}, {"max_retries": 0, "policy": FOUR}, "in its decorator contradicts the stop="),
+        ({}, {"max_retries": -1}, "must be a whole number"),
+        ({}, {"max_retries": "3"}, "must be a whole number"),
+    ],
+)
+def test_max_retries_that_cannot_apply_is_refused(app, harness, annotated, options, problem):
+    app.conf.task_annotations = {"*": annotated}
+    with pytest.raises(UsageError, match=problem):
+        delays(harness.job(name="job", shared=False, **options)(do_nothing))
+
+
+@pytest.mark.parametrize("retries", [500, None])
+def test_retries_that_would_outlast_the_fence_are_refused(harness, retries):
     def define(name, **options):
-        return harness.job(name=name, shared=False, max_retries=500, **options)(do_nothing)
+        return harness.job(name=name, shared=False, max_retries=retries, **options)(do_nothing)
 
-    assert len(delays(define("kept", remember="forever"), most=1000)) == 500
-    assert len(delays(define("pruned"))) == 4
-    assert [message.partition(",")[0] for message in caplog.messages] == ["pruned: max_retries=500 is ignored"]
+    assert len(delays(define("kept", remember="forever"), most=600)) == (retries or 600)
+    with pytest.raises(ConfigError, match="keep the ID longer with remember="):
+        delays(define("pruned"))
 
 
 def test_eager_retry_names_the_way_to_test_it(app, harness, caplog):

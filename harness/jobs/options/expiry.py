@@ -10,7 +10,7 @@ ON_EXPIRED = NewOption(
     default="dead_letter",
     expected='"dead_letter" or "drop"',
     doc='set to `"drop"` to let the job expire without a dead letter, as a plain task does. This suits a sweep whose '
-    "next run does the same work.",
+    "next run does the same work. A retry that expires always leaves one.",
     shares_transaction=True,
     fields=lambda value, definition: {"drops_expired": value == "drop"},
 )

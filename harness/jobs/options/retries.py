@@ -2,12 +2,16 @@
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Any, Final
 
+from celery import Task
 from celery.exceptions import Ignore, Reject
 from pydantic import InstanceOf
-from tenacity import stop_after_attempt
+from tenacity import stop_after_attempt, stop_never
 
+from harness.canvas.builtins import BUILTIN_JOBS
+from harness.core.errors import ConfigError, UsageError
 from harness.core.failure import ErrorMatchers, Failure, Kind, has_requested_retry, matches
 from harness.core.policy import Policy, backoff
 from harness.core.text import safe_repr
@@ -15,6 +19,8 @@ from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
 from harness.jobs.options.option import Definition, Option, is_own_attribute, warn_once
 from harness.jobs.options.values import ERRORS, Errors, reject_async_predicates
 
+#: Celery's default `max_retries`, as a distinct object. A task that leaves it unset follows the job's policy.
+BY_POLICY: Final = float(Task.max_retries)
 #: Celery's options for the delay of a retry. `retry()` reads only the first, and `autoretry_for` all of them.
 DELAY_OPTIONS = ("default_retry_delay", "retry_backoff", "retry_backoff_max", "retry_jitter", "retry_kwargs")
 
@@ -41,13 +47,26 @@ def _is_retried_anyway(error: BaseException) -> bool:
     return matches(error, (Reject, _is_transaction_conflict)) or any(map(_is_retried_anyway, members))
 
 
-def _find_max_retries(job: Any) -> int | None:
-    """Return the `max_retries` of the job's decorator, unless it may be meant for `retry()` or `autoretry_for`."""
-    given = job.harness_max_retries
-    if type(given) is not int or given < 0 or given != job.max_retries:  # `task_annotations` may replace it
+def _find_max_retries(job: Any) -> float | None:
+    """Return how often a job's own errors are retried, if `max_retries` decides that. Raises UsageError.
+
+    The value may come from the decorator, a base class or `task_annotations`. It is infinite for Celery's None.
+    """
+    if job.max_retries is BY_POLICY or job.name in BUILTIN_JOBS or job.__module__.startswith("harness.ops."):
         return None
-    may_call_retry = _is_bound(type(job)) or bool(getattr(job, "autoretry_for", None))
-    return None if given and may_call_retry else given
+    given, retries = job.harness_max_retries, job.max_retries
+    may_call_retry = _is_bound(job if isinstance(job, type) else type(job)) or getattr(job, "autoretry_for", None)
+    if may_call_retry and 0 not in (given, retries):
+        return None
+    if given is not BY_POLICY and given != retries:
+        raise UsageError(
+            f"{job.name}: task_annotations replaces its max_retries={given!r} with {retries!r}. Remove one of them."
+        )
+    if retries in (None, math.inf):
+        return math.inf
+    if type(retries) not in (int, float) or retries < 0 or retries % 1:
+        raise UsageError(f"{job.name}: max_retries={retries!r} must be a whole number from 0, or None for no limit.")
+    return None if may_call_retry and POLICY.read(job) is not None else int(retries)
 
 
 def _is_bound(job: Any) -> bool:
@@ -71,7 +90,7 @@ def describe_ignored_delays(job: Any) -> str:
         return ""
     options = ", ".join(f"{name}={safe_repr(value)}" for name, value in ignored.items())
     if RETRY.read(job) == ():  # no error is retried, so a policy's wait would not apply either
-        if not (_is_bound(job) and job.harness_max_retries):
+        if not (_is_bound(job) and job.harness_max_retries and job.harness_max_retries is not BY_POLICY):
             return ""
         return f"{job.name}: self.retry() ignores {options}, as on Celery. Pass countdown= to it instead."
     problem = f"{job.name}: without autoretry_for, the retries of an error ignore {options}."
@@ -91,31 +110,42 @@ def _suggest_wait(options: Mapping[str, Any]) -> str:
     """Return the source of the wait that comes closest to Celery's delay options."""
     if isinstance(more := options.get("retry_kwargs"), Mapping):
         options = {**options, "countdown": more.get("countdown")}
-    seconds = {name: value for name, value in options.items() if isinstance(value, int | float)}
+    seconds = {name: value for name, value in options.items() if isinstance(value, int | float) and value >= 0}
     fixed = seconds.get("countdown", seconds.get("default_retry_delay"))
     if fixed is not None and "retry_backoff" not in seconds:
         return f"tenacity.wait_fixed({fixed})"
-    default = backoff()
-    base = seconds.get("retry_backoff", default.base)
-    return f"backoff(base={base:g}, cap={seconds.get('retry_backoff_max', max(default.cap, 2 * base)):g})"
+    base = seconds.get("retry_backoff", backoff().base)
+    cap = seconds.get("retry_backoff_max", backoff(base).cap)
+    return f"backoff(base={min(base, cap):g}, cap={cap:g})"
 
 
-def _check_delays(policy: Policy | None, definition: Definition) -> None:
-    if warning := describe_ignored_delays(definition.job):
+def _check_policy(policy: Policy | None, definition: Definition) -> None:
+    job = definition.job
+    retries = _find_max_retries(job)
+    is_own = "max_retries" in vars(job)  # a job's policy overrides its base class
+    if retries is not None and is_own and policy and policy.has_own_stop and (policy.tries or math.inf) != retries + 1:
+        where = "task_annotations" if job.harness_max_retries is BY_POLICY else "its decorator"
+        raise UsageError(
+            f"{job.name}: max_retries={job.max_retries!r} in {where} contradicts the stop= of its policy. Remove one "
+            "of them."
+        )
+    if warning := describe_ignored_delays(job):
         warn_once(warning)
 
 
 def _build_policy(policy: Policy | None, definition: Definition) -> dict[str, Any]:
-    if policy is not None or (retries := _find_max_retries(definition.job)) is None:
-        return {"policy": policy or Policy()}
-    limited = Policy(stop=stop_after_attempt(retries + 1), reason=f"max_retries={retries}")
+    policy = policy or Policy()
+    retries = _find_max_retries(definition.job)
+    if retries is None or policy.has_own_stop or definition.values["retry"] == ():
+        return {"policy": policy}
+    stop = stop_never if retries == math.inf else stop_after_attempt(int(retries) + 1)
+    limited = replace(policy, stop=stop, reason=f"max_retries={definition.job.max_retries}")
     if _outlasts_fence(limited, definition):
-        warn_once(
-            f"{definition.name}: max_retries={retries} is ignored, because the retries could outlast the job's fence. "
-            "The job gets the default five attempts. Lower max_retries, or keep the fence longer with remember=."
+        raise ConfigError(
+            f"{definition.name}: with {limited.reason}, the retries could last longer than the job's ID is remembered. "
+            "Lower max_retries, or keep the ID longer with remember=."
         )
-        return {}
-    return {"error_policy": lambda failure: limited if _is_handlers_error(failure) else None}
+    return {"policy": policy, "error_policy": lambda failure: limited if _is_handlers_error(failure) else None}
 
 
 def _outlasts_fence(policy: Policy, definition: Definition) -> bool:
@@ -142,7 +172,7 @@ POLICY = Option(
     expected="a harness.Policy or None. To set a policy per queue, use harness_policies",
     doc="the retry `Policy`. Defaults to 5 attempts, with a backoff from 30 seconds to 8 minutes.",
     shares_transaction=True,
-    check=_check_delays,
+    check=_check_policy,
     fields=_build_policy,
 )
 PERMANENT = Option(

@@ -282,6 +282,6 @@ def test_erase_names_the_runs_that_its_role_may_not_touch(place: Place, shell: S
     role = place.one("SELECT 'old_' || current_database()")
     granted = f"GRANT ALL ON ALL TABLES IN SCHEMA core TO {role}; REVOKE ALL ON core.run_batches FROM {role}"
     run_sql(place.url, f"SET ROLE NONE; {granted}")
-    assert "runs" not in shell.json("erase", "--job-id", "job", "--reason", "asked")
+    assert "runs" not in shell.json("erase", "--job-id", "job", "--reason", "asked", code=4)
     erased = shell.json("erase", "--job-id", "job", "--reason", "asked", "--yes", code=4)
     assert erased["remains"] == ["The runs in the history, because this role may not update run_batches."]

@@ -75,7 +75,7 @@ def test_settings_accept_durations_and_any_case():
 def test_ignored_environment_variable_is_reported(monkeypatch, caplog):
     for name in ("HARNESS_WATCH", "HARNESS_RELAY", "HARNESS_SDK_KEY"):
         monkeypatch.setenv(name, "off")
-    assert configure(relay="off").settings.watch == "worker"
+    assert configure(relay="off", watch="worker").settings.watch == "worker"
     [warning] = caplog.messages
     assert "HARNESS_WATCH is ignored" in warning
 

@@ -61,9 +61,33 @@ def test_setting_is_read_in_every_form(namespace: str | None, prefix: str) -> No
     assert made.app.conf.beat_schedule["harness.prune"]["schedule"] == 77.0
 
 
-def test_setting_without_the_namespace_prefix_is_rejected() -> None:
-    with pytest.raises(ConfigError, match=r"ignored.*'CELERY'.*HARNESS_RELAY.*Rename them to CELERY_HARNESS_RELAY"):
-        _ = app("CELERY", CELERY_HARNESS_DATABASE_URL=URL, HARNESS_RELAY="off").settings
+@pytest.mark.parametrize(
+    ("namespace", "key", "right"),
+    [
+        ("CELERY", "HARNESS_TRACK", "CELERY_HARNESS_TRACK"),
+        ("SHOP", "CELERY_HARNESS_TRACK", "SHOP_HARNESS_TRACK"),
+        (None, "CELERY_HARNESS_TRACK", "harness_track"),
+        (None, "celery_harness_track", "harness_track"),
+    ],
+)
+def test_unread_spelling_is_rejected_unless_the_setting_is_given(monkeypatch, namespace, key, right) -> None:
+    monkeypatch.setenv("HARNESS_DATABASE_URL", URL)
+    with pytest.raises(ConfigError, match=f"{key} is ignored.*Rename it to {right}"):
+        _ = app(namespace, **{key: ["*"]}).settings
+    monkeypatch.setenv(key, "*")
+    with pytest.raises(ConfigError, match=f"variable {key} is not read. Set {right} "):
+        _ = app(namespace).settings
+    assert app(namespace, **{key: ["*"], right: ["*"]}).settings.track == ("*",)
+
+
+def test_patterns_lose_the_spaces_of_a_split_string() -> None:
+    made = app(None, harness_database_url=URL, harness_track=["shop.*", " billing.*", ""])
+    assert made.settings.track == ("shop.*", "billing.*")
+
+
+def test_quoted_database_url_names_the_quotes() -> None:
+    with pytest.raises(ConfigError, match="Remove the quotes"):
+        _ = app(None, harness_database_url=f'"{URL}"').settings
 
 
 def test_unrelated_setting_outside_the_namespace_is_ignored() -> None:
