@@ -21,6 +21,7 @@ from tests.rigs.browser import Browser, chromium_missing
 from tests.rigs.browser import running as browser_running
 from tests.rigs.dead_letters import Place
 from tests.rigs.pgbouncer import PgBouncer
+from tests.rigs.rabbitmq4 import rabbitmq4_missing
 from tests.rigs.servers import (
     Databases,
     Postgres,
@@ -63,6 +64,7 @@ NOT_RUN = pytest.StashKey[list[str]]()
 #: For each marker: the fixtures that imply it, a display name and a function that reports a missing installation.
 OPTIONAL_SERVERS: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
     "rabbitmq": ({"rabbitmq_url", "own_rabbitmq"}, "RabbitMQ", rabbitmq_missing),
+    "rabbitmq4": ({"rabbitmq4"}, "RabbitMQ 4", rabbitmq4_missing),
     "browser": ({"browser"}, "browser", chromium_missing),
     "pgbouncer": ({"pgbouncer"}, "pgbouncer", pgbouncer_missing),
     "prometheus": (set(), "Prometheus", prometheus_missing),
@@ -79,6 +81,7 @@ def pytest_configure(config: pytest.Config) -> None:
         gc.disable()  # speeds up collection by a fifth
     config.addinivalue_line("markers", "rabbitmq: needs RabbitMQ (marked by the fixtures)")
     config.addinivalue_line("markers", "pgbouncer: needs pgbouncer (marked by the fixture)")
+    config.addinivalue_line("markers", "rabbitmq4: needs RabbitMQ 4 from conda-forge")
     config.addinivalue_line("markers", "prometheus: needs prometheus and promtool")
     config.addinivalue_line("markers", "browser: needs chromium (marked by the fixture)")
     config.addinivalue_line("markers", "redis: runs on a Redis-protocol broker (marked by the fixtures)")

@@ -18,6 +18,7 @@ from harness.brokers.quorum import DeliveryCountReset
 from harness.core.errors import ConfigError, NoDatabase
 from harness.jobs.activation import has_jobs
 from harness.runtime import Runtime
+from harness.worker.prefetch import unfreeze_prefetch
 
 if TYPE_CHECKING:
     from celery import Task
@@ -100,6 +101,7 @@ def build_returning_strategy(task: Task, consumer: Consumer, find_queue: Callabl
         if not has_warned:
             has_warned = True
             log.error("Job %s needs the harness, so its messages return to the queue. Route it elsewhere.", task.name)
+        unfreeze_prefetch(consumer)
         consumer.qos.increment_eventually()  # the plain tasks behind it need not wait
         if is_redis(task.app.conf):
             give_back_to_redis(message)

@@ -215,3 +215,13 @@ def test_sqs_relay_keeps_the_group_and_dead_letters_oversized_messages(
     queue = sqs.get_queue_url(QueueName="orders.fifo")["QueueUrl"]
     messages = sqs.receive_message(QueueUrl=queue, MaxNumberOfMessages=10, AttributeNames=["All"])["Messages"]
     assert [message["Attributes"]["MessageGroupId"] for message in messages] == ["acme", "acme"]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_check_reads_the_sqs_queues_own_visibility_timeout(database, stack):
+    conf = {"broker_transport_options": sqs_options(visibility_timeout=600)}
+    service = stack.enter_context(checked_app(database, stack.enter_context(mock_sqs()), conf))
+    assert service.findings()["visibility-timeout"]["verdict"] == "ok", "kombu will create the queue"
+    client = stack.enter_context(service.app.connection_for_read()).default_channel.sqs()
+    client.create_queue(QueueName="billing", Attributes={"VisibilityTimeout": "30"})
+    assert "redelivers after 30 s" in service.findings()["visibility-timeout"]["what"]

@@ -95,6 +95,13 @@ def test_unwritable_database_consumes_no_attempt_or_delivery(code: str, run: Run
     assert isinstance(run(copy), Completed)
 
 
+def test_query_that_fills_the_shared_memory_is_a_failed_attempt(run: Run) -> None:
+    message = 'could not resize shared memory segment "/PostgreSQL.1423" to 8388608 bytes: No space left on device'
+    statement = text(f"DO $$ BEGIN RAISE EXCEPTION '{message}' USING ERRCODE = '53100'; END $$")
+    outcome = run(Delivery(ARRIVAL), lambda session, job: session.execute(statement))
+    assert (type(outcome), outcome.spends_attempt) == (Deferred, True)
+
+
 @pytest.mark.parametrize("code", ["53200", "53400"])
 def test_exceeding_server_resources_is_a_failed_attempt(code: str, run: Run) -> None:
     outcome = run(Delivery(ARRIVAL), raising(code))

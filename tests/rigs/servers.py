@@ -32,6 +32,7 @@ from harness.dev.valkey import Valkey
 from harness.schema.migrations import upgrade
 from tests.rigs import pgbouncer
 from tests.rigs.rabbitmq import INSTALL_HINT, RabbitMQ, find_server
+from tests.rigs.rabbitmq4 import RabbitMQ4, rabbitmq4_missing
 from tests.rigs.tempdir import redirect_child_tempdir
 
 __all__ = ["Databases", "Postgres", "RabbitMQ", "Servers", "Service", "Valkey", "run_sql"]
@@ -250,6 +251,11 @@ class Servers:
         """Start a private RabbitMQ. `settings` holds extra configuration as Erlang terms."""
         skip_if_missing(None if find_server() else INSTALL_HINT)
         return self._start(lambda folder: RabbitMQ(folder, settings))
+
+    def own_rabbitmq4(self) -> RabbitMQ:
+        """Start a private RabbitMQ 4."""
+        skip_if_missing(rabbitmq4_missing())
+        return self._start(RabbitMQ4)
 
     def own_pgbouncer(self, url: str, size: int = 3) -> pgbouncer.PgBouncer:
         """Start a private PgBouncer with `size` server connections to the database `url`."""

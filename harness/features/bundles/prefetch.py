@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from harness.worker.prefetch import ResubscribingQoS
+
 #: Seconds of work that may wait for each process.
 AHEAD = 0.1
 #: Seconds assumed for a message that cannot be bundled.
@@ -35,7 +37,7 @@ class Prefetch:
         consumer = self.consumer
         usual = consumer.initial_prefetch_count
         processes = consumer.pool.num_processes
-        if not usual or not self._can_change():
+        if not usual or consumer.app.conf.get("worker_disable_prefetch"):
             return
         most = max(0, 2 * bundle_size * processes - usual)
         wanted = max(0, min(most, int(AHEAD * processes / self.work) - usual))
@@ -43,14 +45,9 @@ class Prefetch:
         before = consumer.qos.value
         if wanted > 1.5 * self.extra or wanted == most > self.extra:  # any less would leave a bundle half empty
             qos.increment_eventually(wanted - self.extra)
+            self.extra += qos.value - before  # `worker_eta_task_limit` may have allowed less
         elif wanted < self.extra / 1.5:
             qos.decrement_eventually(min(self.extra - wanted, max(0, before - usual)))
             self.extra = wanted
-            return
-        # `worker_eta_task_limit` may have allowed less.
-        self.extra += qos.value - before
-
-    def _can_change(self) -> bool:
-        """Return whether the count can change. A quorum queue's consumer keeps its initial count."""
-        fixed = self.consumer.qos_global is False and self.consumer.connection.transport.driver_type == "amqp"
-        return not fixed and not self.consumer.app.conf.get("worker_disable_prefetch")
+        if isinstance(qos, ResubscribingQoS):
+            qos.extra = self.extra

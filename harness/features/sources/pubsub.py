@@ -34,6 +34,11 @@ MAX_HOLD = 60.0
 MAX_LEASE = 600
 #: Seconds allowed for flushing acknowledgements on close.
 CLOSE_TIMEOUT = 10.0
+#: Seconds without a message after which the server is probed, and seconds that it may take to answer.
+PROBE_EVERY = 15.0
+PROBE_TIMEOUT = 5.0
+#: Seconds that a new pull must last before it counts as working. The server does not confirm one, but may reject it.
+TRIAL = 2.0
 
 
 @dataclass(frozen=True)
@@ -88,6 +93,7 @@ class PubSubSubscription(Subscription):
         self.worker = worker_name()
         self.client: Any = None
         self._pull: Any = None
+        self._heard_at = 0.0
         self._waiting: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
     @property
@@ -103,6 +109,7 @@ class PubSubSubscription(Subscription):
             ) from error
         self._waiting = queue.SimpleQueue()
         self.client = pubsub_v1.SubscriberClient()
+        self._probe()
         limits = pubsub_v1.types.FlowControl(
             max_messages=self.batch,
             max_bytes=MAX_HELD_BYTES // 2,  # the client keeps its own copy
@@ -110,6 +117,23 @@ class PubSubSubscription(Subscription):
             max_duration_per_lease_extension=60,
         )
         self._pull = self.client.subscribe(self.origin.subscription, self._waiting.put, flow_control=limits)
+        end = time.monotonic() + TRIAL
+        while self._waiting.empty() and time.monotonic() < end:
+            with suppress(TimeoutError):
+                self._pull.result(0.05)  # raises a rejection
+
+    def _probe(self) -> None:
+        """Raise unless the server answers. The client reconnects a streaming pull for ever, and silently.
+
+        An acknowledgement of no messages changes nothing, and needs only the permission to consume.
+        """
+        from google.api_core.exceptions import InvalidArgument
+
+        with suppress(InvalidArgument):
+            self.client.acknowledge(
+                subscription=self.origin.subscription, ack_ids=[], retry=None, timeout=PROBE_TIMEOUT
+            )
+        self._heard_at = time.monotonic()
 
     def read(self, held: Sequence[HeldMessage], wait: float) -> Sequence[HeldMessage]:
         if self._pull.done():
@@ -117,6 +141,8 @@ class PubSubSubscription(Subscription):
             raise HeldTooLong("the streaming pull has ended")
         if held and time.monotonic() - min(one.handle[1] for one in held) > MAX_HOLD:
             raise HeldTooLong(f"{len(held)} messages could not be stored for {MAX_HOLD:g} s and are returned")
+        if time.monotonic() - self._heard_at > PROBE_EVERY:
+            self._probe()
         found: list[HeldMessage] = []
         if remaining_bytes(held) <= 0 or len(held) >= self.batch:
             time.sleep(wait)
@@ -125,6 +151,8 @@ class PubSubSubscription(Subscription):
             found.append(self._hold(self._waiting.get(timeout=wait)))
             while len(held) + len(found) < self.batch and remaining_bytes([*held, *found]) > 0:
                 found.append(self._hold(self._waiting.get_nowait()))
+        if found:
+            self._heard_at = time.monotonic()
         return found
 
     def acknowledge(self, messages: Sequence[HeldMessage]) -> None:
@@ -138,16 +166,16 @@ class PubSubSubscription(Subscription):
     def close(self) -> None:
         pull, self._pull = self._pull, None
         client, self.client = self.client, None
-        if pull is None:
-            return
         with suppress(queue.Empty):
             while True:
                 self._waiting.get_nowait().nack()
-        with suppress(Exception):
-            pull.cancel()
-            pull.result(CLOSE_TIMEOUT)
-        with suppress(Exception):
-            client.close()
+        if pull is not None:
+            with suppress(Exception):
+                pull.cancel()
+                pull.result(CLOSE_TIMEOUT)
+        if client is not None:
+            with suppress(Exception):
+                client.close()
 
     def _hold(self, message: Any) -> HeldMessage:
         properties: dict[str, Any] = {

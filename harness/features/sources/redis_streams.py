@@ -235,6 +235,12 @@ class StreamGroup:
     def create(self, start: str) -> bool:
         """Create the group and stream if necessary. Return whether the group is new."""
         try:
+            self.client.xpending(self.stream, self.group)  # at `maxmemory`, creating fails even if the group exists
+            return False
+        except ResponseError as error:
+            if "NOGROUP" not in str(error):
+                raise
+        try:
             self.client.xgroup_create(self.stream, self.group, id=start, mkstream=True)
         except ResponseError as error:
             if "BUSYGROUP" not in str(error):

@@ -5,7 +5,8 @@ import logging
 import os
 import signal
 import socket
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
@@ -52,6 +53,21 @@ class Protocol(H11Protocol):
             self._deadline = None
 
 
+def _limit_headers(app: Webhooks) -> Callable[..., Awaitable[None]]:
+    """Reject oversized headers that have arrived in one piece. h11 limits only those that are incomplete."""
+
+    async def limited(scope: Any, receive: Any, send: Any) -> None:
+        target = scope.get("raw_path", b"") + scope.get("query_string", b"")
+        lines = sum(len(name) + len(value) + len(": \r\n") for name, value in scope.get("headers", ()))
+        if len(target) + lines <= MAX_HEADER_BYTES:
+            await app(scope, receive, send)
+            return
+        await send({"type": "http.response.start", "status": 431, "headers": [(b"connection", b"close")]})
+        await send({"type": "http.response.body"})
+
+    return limited
+
+
 def serve(harness: Runtime, names: Sequence[str], host: str, port: int) -> None:
     """Serve until SIGTERM or SIGINT. Raises OSError if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -67,7 +83,7 @@ def make_server(app: Webhooks) -> uvicorn.Server:
     """Create a server whose memory use is bounded."""
     return uvicorn.Server(
         uvicorn.Config(
-            app,
+            _limit_headers(app),
             http=Protocol,
             ws="none",
             lifespan="on",

@@ -8,7 +8,7 @@ import logging
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
@@ -41,6 +41,8 @@ _INCIDENT_KEYS = {
     "NotifySIGNL4": "external_id",
     "NotifySplunk": "entity_id",
 }
+#: The Apprise plugins that page someone for every message, and can neither update nor resolve.
+_OPEN_ONLY = ("NotifyLFGAlarm", "NotifySpike", "NotifyXMatters")
 _INSTALL = "pip install 'httpx2>=2.16' 'apprise>=2.4,<3'"
 _is_pinging = ContextVar("is_pinging", default=False)
 
@@ -113,9 +115,11 @@ def send(channel: AlertChannel, delivery: Notification) -> str | None:
                 keys = [_read(secret, secrets) for secret in channel.secrets]
                 _webhook(values["url"], keys, delivery)
             case "betterstack":
-                return _better_stack(values["url"] or BETTER_STACK, values["token"], channel, delivery)
+                fields = {"requester_email": channel.email, "team_name": channel.team_name}
+                fields["policy_id"] = str(channel.policy_id)
+                return _better_stack(values["url"] or BETTER_STACK, values["token"], fields, delivery)
             case "apprise":
-                _apprise(values["url"], delivery)
+                return _apprise(values["url"], delivery)
             case "heartbeat":
                 ping(channel)
     return None
@@ -180,11 +184,14 @@ def _signature(secret: str, signed: bytes) -> str:
 # -- Better Stack ------------------------------------------------------------------------------------------------------
 
 
-def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Notification) -> str | None:
-    """Open or resolve the alert's incident. The API has no idempotency key, so a retry searches for it first."""
+def _better_stack(url: str, token: str, fields: Mapping[str, Any], delivery: Notification) -> str | None:
+    """Open or resolve the alert's incident. The API has no idempotency key, so a retry searches for it first.
+
+    `fields` are added to a new incident, except those that are None or empty.
+    """
     incidents = f"{url.rstrip('/')}/api/v3/incidents"
     headers = {"authorization": f"Bearer {token}"}
-    team = {"team_name": channel.team_name} if channel.team_name else {}
+    team = {"team_name": fields["team_name"]} if fields["team_name"] else {}
     incident = delivery.reference
     if incident is None and (delivery.attempts > 1 or delivery.event == CLOSED):
         incident = _find_incident(incidents, headers, team, delivery.alert_key)
@@ -203,9 +210,6 @@ def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Notific
         incidents,
         headers=headers,
         json={
-            "requester_email": channel.email,
-            **team,
-            **({"policy_id": str(channel.policy_id)} if channel.policy_id else {}),
             "name": content["title"],
             "summary": content["title"],
             "description": content["text"],
@@ -213,6 +217,7 @@ def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Notific
             "sms": urgent,
             "push": True,
             "email": True,
+            **{name: value for name, value in fields.items() if value not in (None, "")},
             "metadata": {"harness_alert": [{"type": "String", "value": delivery.alert_key}]},
         },
     )
@@ -248,7 +253,7 @@ def _find_incident(incidents: str, headers: dict[str, str], team: dict[str, str]
 # -- Apprise -----------------------------------------------------------------------------------------------------------
 
 
-def _apprise(url: str, delivery: Notification) -> None:
+def _apprise(url: str, delivery: Notification) -> str | None:
     """Notify through Apprise. The last line is the delivery key, so that readers can recognise a repeat."""
     import apprise
 
@@ -257,21 +262,39 @@ def _apprise(url: str, delivery: Notification) -> None:
         raise NotSent("Apprise cannot parse this URL: see https://appriseit.com/services/")
     plugins = [*to]
     to.clear()
+    incident = None
     for plugin in plugins:
-        key = _key_incident(plugin, delivery.alert_key)
-        if key == "alias" and delivery.event == CLOSED:
+        name = type(plugin).__name__
+        if name == "NotifyBetterStack" and not plugin.host:  # with a host, it sends log entries
+            incident = _better_stack_by_url(plugin, delivery, is_alone=len(plugins) == 1)
+        elif _key_incident(plugin, delivery.alert_key) == "alias" and delivery.event == CLOSED:
             _close_by_alias(plugin, delivery)
-        else:
+        elif name not in _OPEN_ONLY or delivery.event == OPENED:
             to.add(plugin)
     if not to:
-        return
+        return incident
     content = {name: defuse_markup(delivery.content[name]) for name in ("title", "text")}
     kind = apprise.NotifyType.SUCCESS if delivery.event == CLOSED else apprise.NotifyType.FAILURE
     capture: Any = apprise.LogCapture
     with capture(level=logging.WARNING) as output:
-        arrived = to.notify(title=content["title"], body=f"{content['text']}\n\n{delivery.key}", notify_type=kind)
-        if not arrived:
+        body = f"{content['text']}\n\n{delivery.key}"
+        if not to.notify(title=content["title"], body=body, body_format=apprise.NotifyFormat.TEXT, notify_type=kind):
             raise NotSent(output.getvalue() or "Apprise could not deliver it and gave no reason")
+    return incident
+
+
+def _better_stack_by_url(plugin: Any, delivery: Notification, *, is_alone: bool) -> str | None:
+    """Serve a `betterstack://` URL like a `betterstack` channel, because Apprise's plugin can only open incidents."""
+    from apprise.plugins.betterstack import BETTERSTACK_ALERT_METHODS
+
+    if delivery.event == UPDATED:
+        return delivery.reference
+    fields = {"requester_email": plugin.from_addr, "policy_id": plugin.policy, "team_wait": plugin.team_wait}
+    if plugin.alert is not None:
+        fields |= {field: method in plugin.alert for method, field in BETTERSTACK_ALERT_METHODS.items()}
+    teams = plugin.targets or [None]
+    found = [_better_stack(BETTER_STACK, plugin.token, fields | {"team_name": team}, delivery) for team in teams]
+    return found[0] if is_alone and len(found) == 1 else None  # only one ID can be stored, so several are searched for
 
 
 def _key_incident(plugin: Any, alert_key: str) -> str | None:

@@ -222,6 +222,8 @@ class Facts:
     once_databases: tuple[Visit[ServerFacts], ...] = ()
     redis: Redis | None = None
     rabbitmq: RabbitMQ | None = None
+    #: On SQS, the visibility timeout in seconds of each queue that exists.
+    visibility_timeouts: Mapping[str, float] = field(default_factory=dict)
     broker_problem: str = ""
     unserved: tuple[Unserved, ...] = ()
     #: On `harness://`, the service's queues that have due rows and no worker, however recently.

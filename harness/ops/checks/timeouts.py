@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
+from harness.worker.prefetch import has_single_consumer
 
 #: kombu's defaults, in seconds.
 VISIBILITY_TIMEOUTS = {"redis": 3600.0, "sqs": 1800.0}
@@ -38,15 +39,21 @@ def time_limit(facts: Facts) -> Iterator[Observation]:
 
 
 @check(
-    "`broker_transport_options['visibility_timeout']` (Redis, SQS)",
+    "`broker_transport_options['visibility_timeout']` (Redis, SQS), an SQS queue's `VisibilityTimeout`",
     Diagnosis(
         Severity.warning,
         means="The broker redelivers a job that is still running. The fence stops the copy, but it counts as a "
         "delivery and occupies a process.",
-        do="Set visibility_timeout above the longest hard time limit.",
+        do="Set visibility_timeout above the longest hard time limit. For an existing SQS queue, change the queue's "
+        "own VisibilityTimeout instead.",
     ),
 )
 def visibility_timeout(facts: Facts) -> Iterator[Observation]:
+    for name, seconds in facts.visibility_timeouts.items():
+        if jobs := _format_jobs_exceeding(facts, seconds):
+            yield f"The SQS queue {name!r} redelivers after {seconds:g} s, but jobs may take longer: {jobs}."
+    if all(queue.name in facts.visibility_timeouts for queue in facts.queues()):
+        return
     if facts.transport in VISIBILITY_TIMEOUTS and (
         jobs := _format_jobs_exceeding(facts, get_redelivery_timeout(facts))
     ):
@@ -74,6 +81,32 @@ def prefetch(facts: Facts) -> Iterator[Observation]:
             f"worker_prefetch_multiplier is {facts.prefetch} and a job may take {longest:g} s. Prefetched jobs may "
             f"wait longer than the broker's redelivery timeout of {timeout:g} s."
         )
+
+
+@check(
+    "RabbitMQ 4 or a quorum queue, `x-single-active-consumer`",
+    Diagnosis(
+        Severity.warning,
+        means="The prefetch count of its consumer cannot rise. Plain tasks that wait for an ETA or a rate limit can "
+        "fill it, and the worker then takes nothing else from that queue.",
+        do="Raise worker_prefetch_multiplier above the number of such tasks, or route them to another queue.",
+    ),
+    start=AtStartup.skipped,
+    part="rabbitmq",
+)
+def fixed_prefetch(facts: Facts) -> Iterator[Observation]:
+    assert facts.rabbitmq is not None
+    queues = facts.queues()
+    if not facts.prefetch or (facts.rabbitmq.version < (4,) and all(queue.type != "quorum" for queue in queues)):
+        return
+    for queue in queues:
+        if has_single_consumer(queue.arguments):
+            yield f"The {queue} has a single active consumer."
+    yield (
+        NOTE,
+        "Celery cannot raise the prefetch count here. A worker without the harness, or with it turned off, stops "
+        f"while it holds {facts.prefetch} tasks per process that wait for an ETA or a rate limit.",
+    )
 
 
 @check(
@@ -107,7 +140,8 @@ def consumer_timeout(facts: Facts) -> Iterator[Observation]:
 def get_redelivery_timeout(facts: Facts) -> float:
     """Return the seconds after which the broker redelivers an unacknowledged message."""
     if facts.transport in VISIBILITY_TIMEOUTS:
-        return float(facts.transport_options.get("visibility_timeout", VISIBILITY_TIMEOUTS[facts.transport]))
+        given = float(facts.transport_options.get("visibility_timeout", VISIBILITY_TIMEOUTS[facts.transport]))
+        return min((facts.visibility_timeouts.get(queue.name, given) for queue in facts.queues()), default=given)
     return CONSUMER_TIMEOUT
 
 

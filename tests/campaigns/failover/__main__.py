@@ -3,7 +3,6 @@
 The scenarios of a broker start that broker. The others use --broker.
 """
 
-import os
 import sys
 import traceback
 from collections.abc import Callable
@@ -11,8 +10,8 @@ from dataclasses import replace
 
 from tests.campaigns.failover import brokers, postgresql
 from tests.campaigns.failover.rig import COUNTS, RESUME_WITHIN, FailoverRig, Result
-from tests.campaigns.failover.servers import RABBITMQ4
 from tests.campaigns.runner.command import Command, Report, Run
+from tests.rigs.rabbitmq4 import rabbitmq4_missing
 
 Scenario = Callable[[FailoverRig], None]
 ALL: tuple[Scenario, ...] = (*postgresql.SCENARIOS, *brokers.SCENARIOS, postgresql.asynchronous_failover)
@@ -22,8 +21,8 @@ SCENARIOS = {scenario.__name__.replace("_", "-"): scenario for scenario in ALL}
 def run_scenario(run: Run, name: str, jobs: int, results: list[Result]) -> bool:
     """Run one scenario and return whether it passed."""
     scenario = SCENARIOS[name]
-    if scenario in brokers.ON_RABBITMQ and not os.environ.get(RABBITMQ4):
-        run.log(f"{name}: NOT RUN: set {RABBITMQ4} to a conda environment with conda-forge's rabbitmq-server 4")
+    if scenario in brokers.ON_RABBITMQ and (missing := rabbitmq4_missing()):
+        run.log(f"{name}: NOT RUN: {missing}")
         return False
     (folder := run.folder / name).mkdir()
     try:

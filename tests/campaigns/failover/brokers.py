@@ -5,7 +5,8 @@ import signal
 import time
 
 from tests.campaigns.failover.rig import FailoverRig
-from tests.campaigns.failover.servers import RabbitMQ4, RedisNode, SentinelGroup, mock_sqs, sqs_options
+from tests.campaigns.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
+from tests.rigs.rabbitmq4 import RabbitMQ4
 from tests.rigs.workers import until
 
 QUEUE = "queues/%2F/jobs"

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import logging
-import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -12,11 +10,9 @@ from typing import Any
 
 from harness.dev.process import ProcessTree
 from harness.dev.valkey import Valkey, find_binary
-from tests.rigs.rabbitmq import RabbitMQ
 from tests.rigs.workers import until
 
 #: The variable that names a conda environment with RabbitMQ 4.
-RABBITMQ4 = "RABBITMQ4_PREFIX"
 
 
 class RedisNode(Valkey):
@@ -56,25 +52,6 @@ class SentinelGroup:
 
     def wait_for_promotion(self) -> None:
         until(lambda: "+switch-master" in self.sentinel.log.read_text(), 90)
-
-
-class RabbitMQ4(RabbitMQ):
-    """A node from the environment that `RABBITMQ4` names. It joins the cluster of `seed`."""
-
-    def __init__(self, folder: Path, seed: RabbitMQ4 | None = None) -> None:
-        self.node, self.seed = f"{folder.name}@localhost", seed
-        super().__init__(folder, f"{{cluster_nodes, {{['{seed.node}', '{self.node}'], disc}}}}" if seed else "")
-        prefix = Path(os.environ[RABBITMQ4])
-        self.script = str(prefix / "lib/rabbitmq/sbin/rabbitmq-server")
-        self.environment = {"PATH": f"{prefix}/bin:{os.environ['PATH']}", "RABBITMQ_NODENAME": self.node}
-        if seed:
-            folder.mkdir()
-            (folder / "state.json").write_text(json.dumps({"password": seed.password}))
-            self.environment["HOME"] = str(seed.folder)  # for its Erlang cookie
-
-    def _start_epmd(self) -> int:
-        self.epmd_port: int = self.seed.epmd_port if self.seed else super()._start_epmd()
-        return self.epmd_port
 
 
 @contextmanager

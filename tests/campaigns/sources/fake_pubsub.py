@@ -40,6 +40,8 @@ class FakePubSub:
 
     def __init__(self, subscription: Any = None) -> None:
         self.subscription = subscription or types.Subscription(name=SUBSCRIPTION, ack_deadline_seconds=10)
+        #: If set, the status with which every streaming pull ends.
+        self.refusal: grpc.StatusCode | None = None
         self._numbers = itertools.count(1)
         self._messages: dict[str, _Stored] = {}
         self._changed = threading.Condition()
@@ -102,6 +104,8 @@ class FakePubSub:
         )
 
     def _pull(self, requests: Iterator[Any], context: Any) -> Iterator[Any]:
+        if self.refusal is not None:
+            context.abort(self.refusal, "refused")
         first, stream = next(requests), next(self._numbers)
         most, room = first.max_outstanding_messages or 1000, first.max_outstanding_bytes or 100_000_000
         threading.Thread(target=self._listen, args=(requests,), daemon=True).start()
@@ -147,6 +151,8 @@ class FakePubSub:
         return found
 
     def _acknowledge(self, request: Any, context: Any) -> Any:
+        if not request.ack_ids:
+            context.abort(grpc.StatusCode.INVALID_ARGUMENT, "No ack ids specified.")
         with self._changed:
             for ack_id in request.ack_ids:
                 self._messages.pop(ack_id, None)

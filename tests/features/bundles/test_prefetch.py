@@ -13,7 +13,6 @@ def receive(durations):
         initial_prefetch_count=8,
         pool=SimpleNamespace(num_processes=2),
         qos=QoS(lambda **_: None, 8),
-        qos_global=True,
         app=SimpleNamespace(conf={}),
     )
     prefetch = Prefetch(consumer)

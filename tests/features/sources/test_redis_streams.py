@@ -304,3 +304,15 @@ def test_entry_that_kills_reclaim_stale_uses_no_delivery_of_the_others(abandoned
         with suppress(SystemExit):
             reclaim("me", on_reclaim=process, on_dead_letter=lambda entry: dead.append(entry.id), min_idle=0)
     assert (dead, processed) == (ids[:1], ids[1:])
+
+
+def test_existing_group_is_read_at_maxmemory(own_redis) -> None:
+    with connect(own_redis.url) as client:
+        client.xadd("orders", {"item": "x"})
+        group = StreamGroup(client, "orders", GROUP, "me")
+        assert group.create("0")
+        client.config_set("maxmemory", 1)
+        assert not group.create("0")
+        [entry] = group.read(10, 1000, 0.01)
+        group.acknowledge([entry.id])
+        assert client.xpending("orders", GROUP)["pending"] == 0

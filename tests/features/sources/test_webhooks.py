@@ -150,6 +150,10 @@ def test_server_handles_curl_and_slow_clients(
             head = b"POST /github HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n{"
             slow.sendall(head)
             assert slow.recv(100).startswith(b"HTTP/1.1 408")
+        for size, is_rejected in ((60_000, True), (32_000, False)):
+            with socket.create_connection(address, 20) as whole:
+                whole.sendall(b"POST /github HTTP/1.1\r\nHost: x\r\nX-A: " + b"b" * size + b"\r\n\r\n")
+                assert whole.recv(100).startswith(b"HTTP/1.1 431") is is_rejected
         with socket.create_connection(address) as flood:
             flood.settimeout(20)
             flood.sendall(b"POST /github HTTP/1.1\r\n" + b"X-A: b\r\n" * 10_000)

@@ -2,13 +2,15 @@
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
+from harness.ops.alerts import channels
 from harness.ops.alerts.channels import send
-from harness.ops.alerts.queries import CLOSED, OPENED, Notification
+from harness.ops.alerts.queries import CLOSED, OPENED, UPDATED, Notification
 from harness.settings import AlertChannel
-from tests.rigs.alert_receivers import Receiver, Request
+from tests.rigs.alert_receivers import BetterStack, Receiver, Request
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # raised by importing Apprise's plugins
 
@@ -67,3 +69,44 @@ def test_better_stack_pages_on_the_configured_host(monkeypatch: pytest.MonkeyPat
     _, second, created = api.requests
     assert second.path.endswith("team_name=A%26B&page=2")
     assert (created.json["team_name"], created.json["policy_id"], other.requests) == ("A&B", "7", [])
+
+
+@pytest.mark.parametrize(("teams", "incidents"), [("", 1), ("/red/blue", 2)])
+def test_better_stack_url_opens_and_resolves_one_incident_per_team(monkeypatch, teams, incidents) -> None:
+    from apprise.plugins.betterstack import NotifyBetterStack
+
+    monkeypatch.setenv("ALERT_URL", f"betterstack://the-token/ops@example.com{teams}?policy=7")
+    with BetterStack() as api:
+        monkeypatch.setattr(channels, "BETTER_STACK", api.url)
+        monkeypatch.setattr(NotifyBetterStack, "incident_url", f"{api.url}/api/v3/incidents")
+        reference = None
+        for event in (OPENED, UPDATED, CLOSED):
+            sent = replace(delivery("alert-1", event), reference=reference)
+            reference = send(AlertChannel(type="apprise", url="$ALERT_URL"), sent)
+    assert (len(api.incidents), api.open) == (incidents, 0)
+    assert api.incidents[0]["attributes"].items() >= {"requester_email": "ops@example.com", "policy_id": "7"}.items()
+
+
+@pytest.mark.parametrize("url", [f"spike://{'a' * 32}", "xmatters://key@acme/integration"])
+def test_service_that_cannot_resolve_gets_only_the_opening(monkeypatch, url) -> None:
+    import apprise
+
+    titles = []
+    monkeypatch.setattr(
+        type(apprise.Apprise.instantiate(url)), "send", lambda _, title, **more: not titles.append(title)
+    )
+    monkeypatch.setenv("ALERT_URL", url)
+    for event in (OPENED, UPDATED, CLOSED):
+        send(AlertChannel(type="apprise", url="$ALERT_URL"), delivery("a", event))
+    assert titles == [OPENED]
+
+
+def test_text_stays_text_on_a_service_that_takes_html(vendor: Receiver, monkeypatch) -> None:
+    from apprise.plugins.telegram import NotifyTelegram
+
+    monkeypatch.setattr(NotifyTelegram, "notify_url", f"{vendor.url}/bot")
+    monkeypatch.setenv("ALERT_URL", "tgram://123456789:dummy/1")
+    content = {"title": "a <lambda> fails", "text": "in <module>\nsecond", "severity": "urgent"}
+    send(AlertChannel(type="apprise", url="$ALERT_URL"), replace(delivery("a", OPENED), content=content))
+    lines = vendor.requests[-1].json["text"].replace("\u200b", "").splitlines()
+    assert lines[:3] == ["<b>a &lt;lambda&gt; fails</b>", "in &lt;module&gt;", "second"]
