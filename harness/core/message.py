@@ -304,9 +304,10 @@ def jsonable(value: object, limit: int = 100_000) -> Any:
     """Return a lossy, `jsonb`-safe copy of `value` for display. Never raises.
 
     NaN and integers beyond 2^53 become strings, bytes become `base64:…`, and strings are cleaned. Anything deeper than
-    32 levels or beyond about `limit` characters is replaced with `…`.
+    32 levels or beyond about `limit` characters is replaced with `…`. A large argument or field leaves room for the
+    start of those after it.
     """
-    return _View(limit).of(value, 0)
+    return _View(limit).of(value, 0, is_field=True)
 
 
 class _View:
@@ -314,17 +315,26 @@ class _View:
 
     def __init__(self, limit: int) -> None:
         self.left = limit
+        #: What the fields after a large one may use, each and together.
+        self.share = limit // 100
+        self.reserve = limit // 4
 
-    def of(self, value: object, depth: int) -> Any:
+    def make_room(self) -> None:
+        granted = min(self.reserve, max(0, self.share - max(0, self.left)))
+        self.reserve -= granted
+        self.left = max(0, self.left) + granted
+
+    def of(self, value: object, depth: int, *, is_field: bool = False) -> Any:
+        """Return the view of `value`. It `is_field` unless it lies in a list other than a call's `args`."""
         self.left -= 2
         if self.left <= 0 or depth > _MAX_DEPTH:
             return "…"
         try:
-            return self._container(value, depth)
+            return self._container(value, depth, is_field)
         except Exception:  # one broken object must not hide the rest
             return self.text(safe_repr(value))
 
-    def _container(self, value: object, depth: int) -> Any:
+    def _container(self, value: object, depth: int, is_field: bool) -> Any:
         if isinstance(value, str):
             return self.text(value)
         if isinstance(value, bytes | bytearray | memoryview):
@@ -332,21 +342,31 @@ class _View:
         if isinstance(value, Mapping):
             view: dict[str, Any] = {}
             for key, inner in value.items():
+                if is_field:
+                    self.make_room()
                 if self.left <= 0:
                     view["…"] = "…"
                     break
                 # The key comes first, because its value may use up the budget.
                 name = self.text(key if isinstance(key, str) else safe_str(key))
-                view[name] = self.of(inner, depth + 1)
+                if depth == 0 and name == "args" and isinstance(inner, list | tuple):
+                    view[name] = self._items(inner, depth + 1, are_fields=True)
+                else:
+                    view[name] = self.of(inner, depth + 1, is_field=is_field)
             return view
         if isinstance(value, Sequence | Set):
-            items: list[Any] = []
-            for inner in value:
-                items.append(self.of(inner, depth + 1))
-                if self.left <= 0:
-                    break
-            return items
+            return self._items(value, depth)
         return self._leaf(value)
+
+    def _items(self, value: Iterable[object], depth: int, *, are_fields: bool = False) -> list[Any]:
+        items: list[Any] = []
+        for inner in value:
+            if are_fields:
+                self.make_room()
+            if self.left <= 0:
+                return [*items, "…"]
+            items.append(self.of(inner, depth + 1, is_field=are_fields))
+        return items
 
     def _leaf(self, value: object) -> Any:
         if value is None or isinstance(value, bool):

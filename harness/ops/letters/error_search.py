@@ -6,12 +6,13 @@ from dataclasses import replace
 
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
+from harness.ops.letters.large_messages import search_messages
 from harness.ops.letters.reading import DeadLetterReader
 from harness.store.dead_letter_search import Summary
 from harness.store.dead_letters import Filter
 
 #: Matches that are read and masked at a time.
-BATCH = 2000
+BATCH = 500
 
 
 class ErrorSearch(Collaborator):
@@ -29,6 +30,7 @@ class ErrorSearch(Collaborator):
         masked: list[tuple[str | None, int]] = []
         before = None
         with self.scope.begin() as session:
+            which = search_messages(self.scope, session, which)
             while found := self.scope.summaries(session, which, limit=BATCH, before=before):
                 for letter in found:
                     if is_masked := self._is_masked(which.error, letter):

@@ -7,7 +7,7 @@ Rows of other tenants and rows above the identity's clearance are omitted. Argum
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final, cast
 
@@ -42,6 +42,7 @@ from harness.ops.access.masking import (
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound
 from harness.ops.letters.edit import Form, build_form
+from harness.ops.letters.large_messages import search_messages, with_every_argument
 from harness.ops.letters.queues import ReplayQueues, find_queues
 from harness.ops.letters.replay import build_not_confirmed
 from harness.ops.letters.time_limits import has_raised_limits
@@ -59,6 +60,8 @@ SKIP_TIMEOUT = 2.0
 MAX_ERROR_GROUPS = 20
 #: The matches of a search that are checked for a masked value. A guess at a secret has few.
 SEARCH_SAMPLE = 20
+#: The matches of a search for arguments that are in memory at a time.
+SCAN_BATCH = 100
 
 
 class DeadLetterReader(Collaborator):
@@ -79,10 +82,10 @@ class DeadLetterReader(Collaborator):
     ) -> Page:
         """Return a page of matching dead letters, newest first. `before` and `after` are cursors from a `Page`."""
         scope = self.scope.for_filter(which)
-        search = which
         resume = None
         is_first = before is None and after is None
         with self.scope.begin() as session:
+            search = which = search_messages(scope, session, which)
             if scope.sees_all_levels and is_first and 0 < len(which.ids) <= limit:  # one page holds every match
                 found = scope.summaries(session, which, limit=limit)
                 total = len(found)
@@ -132,6 +135,8 @@ class DeadLetterReader(Collaborator):
 
     def _matches_masked(self, which: Filter, letter: Summary) -> bool:
         """Return whether a dead letter matches a search through a value that is masked."""
+        if any((each.in_messages or {}).get(letter.id) for each in which.arguments):
+            return True
         masker = self._build_masker(letter)
         values = [each.value for each in which.arguments] + ([which.any_argument[1]] if which.any_argument else [])
         words = (which.error or "").lower()
@@ -143,19 +148,34 @@ class DeadLetterReader(Collaborator):
     def _build_masker(self, letter: Summary) -> Masker:
         return Masker(self.harness, letter.task, letter.arguments, letter.headers, letter.content_type)
 
-    def _resolve_arguments(self, session: Session, which: Filter, *, reveal: bool) -> Filter:
-        """Leave out the matches that would confirm a masked argument, or with `reveal` record them."""
-        if not which.arguments:
-            return which
+    def _scan_arguments(
+        self, session: Session, which: Filter, *, reveal: bool, before: int | None = None
+    ) -> Iterator[tuple[Summary, bool]]:
+        """Yield each match of a search for arguments, newest first, and whether it would confirm a masked value."""
         if not reveal and (names := _list_credentials(which)):
             raise UsageError(f"{names[0]} is masked, and a search would confirm its value. Pass --reveal.")
-        found = self.scope.summaries(session, which, limit=None)
-        masked = {each.id: each.tenant for each in found if self._matches_masked(which, each)}
+        ids = self.store.dead_letters.search.ids(session, self.service, which)[::-1]
+        ids = ids if before is None else [each for each in ids if each < before]
+        for start in range(0, len(ids), SCAN_BATCH):
+            for letter in self.scope.summaries(session, Filter(ids=tuple(ids[start : start + SCAN_BATCH])), limit=None):
+                yield letter, self._matches_masked(which, letter)
+
+    def _match_arguments(
+        self, session: Session, which: Filter, *, reveal: bool, limit: int | None = None, before: int | None = None
+    ) -> tuple[list[int], int]:
+        """Return the first matches' IDs, and how many were left out as masked. `reveal` records those instead."""
+        ids: list[int] = []
+        masked = []
+        for letter, is_masked in self._scan_arguments(session, which, reveal=reveal, before=before):
+            if is_masked:
+                masked.append((letter.tenant, letter.id))
+            if reveal or not is_masked:
+                ids.append(letter.id)
+            if len(ids) == limit:
+                break
         if reveal:
-            self._audit_guess(session, which, [(tenant, letter_id) for letter_id, tenant in masked.items()])
-        if reveal or not masked:
-            return which
-        return replace(which, ids=tuple(each.id for each in found if each.id not in masked) or (0,))  # no ID is 0
+            self._audit_guess(session, which, masked)
+        return ids, 0 if reveal else len(masked)
 
     def _next_window(
         self, session: Session, scope: Scope, which: Filter, before: int | None, after: int | None
@@ -181,6 +201,8 @@ class DeadLetterReader(Collaborator):
             blocks = self.store.order.blocks(session, letter_id)
             if payload or reveal:
                 self.scope.audit_read(session, stored, reveal=reveal)
+        stored = with_every_argument(stored)
+        summary = replace(summary, arguments=stored.payload)
         plain = unmasked_dead_letter(stored)
         letter = plain if reveal else mask_dead_letter(self.harness, stored)
         readable = payload and self.scope.may(Permission.view_payload, letter.tenant)
@@ -221,6 +243,7 @@ class DeadLetterReader(Collaborator):
         """Return every stored column of a dead letter."""
         with self.scope.begin() as session:
             _, letter = self.scope.load(session, letter_id, Permission.view_payload)
+            letter = with_every_argument(letter)
             if reveal:  # the audit entry says whether there was a secret
                 plain = unmasked_dead_letter(letter)
                 self.scope.audit_read(session, letter, reveal=mask_dead_letter(self.harness, letter) != plain)
@@ -260,6 +283,7 @@ class DeadLetterReader(Collaborator):
             return []
         which = replace(which, status="pending_review", tenants=scope.tenants)
         with self.scope.begin() as session:
+            which = search_messages(scope, session, which)
             self._audit_search(session, scope, which)
             if scope.sees_all_levels:
                 return self.store.dead_letters.search.chosen(session, self.service, which, limit)
@@ -343,25 +367,41 @@ class DeadLetterReader(Collaborator):
     def list_records(
         self, which: Filter, *, limit: int, before: int | None = None, reveal: bool = False
     ) -> tuple[list[DeadLetter], int]:
-        """Return a page of dead letters without their payloads, newest first, and the exact number of matches.
+        """Return a page of dead letters without payloads or tracebacks, newest first, and the number of matches.
 
         The read is audited, unless the connection is read-only. A masked argument matches only with `reveal`.
         """
         self.scope.require_everything(Permission.view_payload)
         is_audited = not self.scope.is_read_only()
         with self.scope.begin() as session:
-            which = self._resolve_arguments(session, which, reveal=reveal)
-            found = self.store.dead_letters.find(session, self.service, which, limit=limit, before=before)
+            which = search_messages(self.scope, session, which)
             total = self.store.dead_letters.search.count(session, self.service, which)
+            if which.arguments:
+                ids, skipped = self._match_arguments(session, which, reveal=reveal, limit=limit)
+                total -= skipped
+                if before is not None:  # the first page has been read so that the total alone confirms no secret
+                    ids, _ = self._match_arguments(session, which, reveal=reveal, limit=limit, before=before)
+                which = Filter(ids=tuple(ids) or (0,))  # no ID is 0
+            found = self.store.dead_letters.find(
+                session, self.service, which, limit=limit, before=before, with_body=False
+            )
             if is_audited:
                 self.scope.audit_list(session, "dead_letter_ids", ((each.tenant, each.id) for each in found))
-        return [without_payload(mask_dead_letter(self.harness, each)) for each in found], total
+        return [self._to_listed(each) for each in found], total
+
+    def _to_listed(self, letter: DeadLetter) -> DeadLetter:
+        """Mask only the error, and drop whatever else could hold a secret."""
+        masker = Masker(self.harness, letter.task, letter.payload, letter.message.headers, letter.message.content_type)
+        listed = replace(letter, error_message=masker.scrub(letter.error_message), traceback="", failures=[])
+        return without_payload(listed)
 
     def matching_ids(self, which: Filter, *, reveal: bool = False) -> list[int]:
         """Return the IDs of all matching dead letters, oldest first. A masked argument matches only with `reveal`."""
         self.scope.require_everything(Permission.view_payload)
         with self.scope.begin() as session:
-            which = self._resolve_arguments(session, which, reveal=reveal)
+            if which.arguments:
+                which = search_messages(self.scope, session, which)
+                return self._match_arguments(session, which, reveal=reveal)[0][::-1]
             return self.store.dead_letters.search.ids(session, self.service, which)
 
     def task_names(self) -> set[str]:

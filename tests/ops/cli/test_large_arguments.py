@@ -1,0 +1,70 @@
+"""An argument is found and shown, however large the one before it is."""
+
+import json
+import zlib
+from dataclasses import replace
+
+import pytest
+from pydantic import SecretStr
+
+from harness.core.message import build_view
+from harness.ops.letters import reading
+from tests.rigs.dead_letters import message
+
+
+@pytest.fixture
+def store(shell, place):
+    @shell.harness.job(name="load", shared=False)
+    def load(rows: list, shop_id: int, pin: SecretStr | None = None) -> None: ...
+
+    @shell.app.task(name="plain", shared=False)
+    def plain(rows, shop_id): ...
+
+    def store(sent, payload=None):
+        letter = place.dead(sent.headers["id"], sent.headers["task"], message=sent)
+        view = json.dumps(payload or build_view(sent))
+        place.run("UPDATE core.dead_letters SET payload = :view WHERE id = :id", view=view, id=letter)
+        return letter
+
+    return store
+
+
+def build_rows(count):
+    return [{"sku": f"sku-{number}", "name": "x" * 60} for number in range(count)]
+
+
+def test_argument_after_a_large_one_is_found_shown_and_replayed(shell, store):
+    rows = build_rows(2000)
+    by_name = message("by-name", "load", rows=rows, shop_id=7, pin="dummy-4711")
+    packed = message("packed", "load", rows=rows, shop_id=7)
+    packed = replace(packed, body=zlib.compress(packed.body), headers=packed.headers | {"compression": "zlib"})
+    dropped = {"args": [], "kwargs": {"rows": rows[:9], "…": "…"}}  # as earlier releases stored it
+    ids = [
+        store(message("new", "load", rows=rows, shop_id=7)),
+        store(message("new-by-position", "load", [rows, 7])),
+        store(by_name, dropped),
+        store(message("by-position", "load", [rows, 7]), {"args": [rows[:9]], "…": "…"}),
+        store(message("cut", "load", rows=rows, shop_id=7), {"args": [], "kwargs": {"rows": [], "sho…": "…"}}),
+        store(packed, dropped),
+        store(message("undecoded", "plain", [build_rows(20_000), 7])),
+    ]
+    store(message("other", "load", rows=rows, shop_id=8), dropped)
+
+    listed = shell.json("dead-letters", "list", "--argument", "shop_id=7", "--error", "no answer")
+    assert ([each["dead_letter_id"] for each in listed["dead_letters"]], listed["total"]) == (ids[::-1], 7)
+    for letter in (ids[0], ids[2], ids[4], ids[5]):
+        assert '"shop_id": 7' in shell("dead-letters", "show", letter).stdout
+    assert shell.json("dead-letters", "show", ids[1])["arguments"]["args"][1] == 7
+    assert shell.json("dead-letters", "list", "--argument", "pin=dummy-4711")["total"] == 0
+    assert shell.json("dead-letters", "list", "--argument", "pin=dummy-4711", "--reveal")["total"] == 1
+    assert shell.json("dead-letters", "replay", "--argument", "shop_id=7", "--yes")["replayed"] == 7
+
+
+def test_page_of_a_search_masks_only_its_own_matches(shell, place, monkeypatch):
+    for number in range(20):
+        place.dead(f"job-{number}")
+    built = []
+    masker = reading.Masker
+    monkeypatch.setattr(reading, "Masker", lambda *given: built.append(given) or masker(*given))
+    page = shell.json("dead-letters", "list", "--argument", "account=7", "--limit", 2)
+    assert (page["total"], page["next"], len(built)) == (20, 19, 6)
