@@ -82,8 +82,8 @@ FIGURES = """## The console's figures
   minute. Retries and scheduled tasks are not measured.
 - A run's *wait* lasts from its sending, or its due time, to its start. It is not measured for replays and redeliveries,
   or for a tracked task whose sender does not set `track`. Its *duration* is measured only if it returned.
-- *Throughput* counts the finished runs of jobs and tracked tasks, except revoked ones. Failures include swallowed
-  errors, and runs that are presumed lost.
+- *Throughput* counts the finished runs of jobs and tracked tasks. Failures include swallowed errors, and runs that
+  are terminated or presumed lost.
 - A count is *unknown*, or ends in `+`, if the broker does not answer, a silent worker held more than it listed, or two
   workers share a name. Workers report every five seconds, so one that is killed loses its last counts.
 

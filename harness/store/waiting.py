@@ -4,6 +4,7 @@ Each kind of wait is read through its own index range, so a few retries are foun
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import lru_cache
@@ -56,6 +57,8 @@ MAX_PREFIX_MATCHES = 500
 SMALL_QUEUE = 500
 #: Maximum number of rows that are read for a correlation ID.
 MAX_RELATED = 1000
+#: Maximum number of combinations of priority, job and queue that are read for the names of the queues.
+MAX_ROUTES = 2000
 
 
 def select_kinds(state: str | None, kind: Wait | None) -> tuple[Wait, ...]:
@@ -123,13 +126,21 @@ class StoredMessage(NamedTuple):
     message: Message
 
 
-class Rescheduled(NamedTuple):
-    """A job whose due time has changed."""
+class Movable(NamedTuple):
+    """A locked row whose due time can be changed. A plain task has its own ID as `job_id`."""
 
+    id: int
     job_id: str
     consumer: str
+    task: str
+    queue: str
     tenant: str | None
+    ordering_key: str | None
+    kind: Wait
     available_at: datetime
+    outbox: bool
+    has_run: bool
+    headers: dict[str, Any]
 
 
 _COLUMNS = f"""job_id, task, consumer, queue, tenant, ordering_key, attempts, deliveries, dispatches, letter_id,
@@ -281,29 +292,55 @@ class WaitingJobs:
         parts = (f"(SELECT count(*) FROM {self._inbox} WHERE {self._where(which, each)})" for each in _SERVICES)
         return int(session.scalar(text(f"SELECT {' + '.join(parts)}"), _values(service, which)) or 0)
 
-    def reschedule(
-        self, session: Session, service: str, which: JobFilter, until: datetime | float
-    ) -> list[Rescheduled]:
-        """Set the due time of matching jobs, and return those changed.
+    def list_queues(self, session: Session, services: Sequence[str]) -> Sequence[Row[Any]]:
+        """Return a `queue` and one of its `task`s for each route of these services' rows, at one probe each."""
+        route = f"{PRIORITY_CLASS}, {LANE['consumer']}, {LANE['queue']}"
+        routes = f"SELECT service, {route}, queue, task FROM {self._inbox}"
+        query = f"""
+            WITH RECURSIVE route (of_service, of_priority, of_consumer, of_queue, name, example) AS (
+                SELECT first.* FROM unnest(CAST(:services AS text[])) AS wanted
+                CROSS JOIN LATERAL ({routes} WHERE service = wanted ORDER BY {route} LIMIT 1) first
+                UNION ALL
+                SELECT next.* FROM route CROSS JOIN LATERAL (
+                    {routes} WHERE service = of_service AND ({route}) > (of_priority, of_consumer, of_queue)
+                    ORDER BY {route} LIMIT 1
+                ) next
+            ) SELECT name AS queue, example AS task FROM route LIMIT {MAX_ROUTES}"""
+        return session.execute(_parse(query), {"services": [*services]}).all()
 
-        Published and running jobs are skipped. A job that is held is checked again at that time.
-        """
-        at = ":until" if isinstance(until, datetime) else "now() + make_interval(secs => :until)"
-        changed: list[Row[Any]] = []
+    def lock_movable(self, session: Session, service: str, which: JobFilter) -> list[Movable]:
+        """Lock the matching rows, except those that are published or running."""
+        found = []
         for each in _SERVICES:
-            statement = f"""
-                UPDATE {self._inbox} SET available_at = {at}, leased_until = NULL, relay_error = NULL
-                WHERE id = ANY(ARRAY(
-                    SELECT id FROM {self._inbox} i WHERE {self._where(which, each)}
-                    AND NOT ({IN_FLIGHT} AND leased_until > clock_timestamp()) AND NOT {self._is_claimed}
-                    FOR UPDATE SKIP LOCKED
-                )) RETURNING id, job_id, consumer, tenant, available_at,
-                    CASE WHEN service <> :service THEN headers END AS headers"""
-            changed += session.execute(text(statement), _values(service, which) | {"until": until})
-        return [
-            Rescheduled(_get_id(row, loads(bytes(row.headers or b"{}"))), row.consumer, row.tenant, row.available_at)
-            for row in sorted(changed, key=lambda row: row.id)
+            query = f"""
+                SELECT id, job_id, consumer, task, queue, tenant, ordering_key, {WAIT} AS kind, available_at,
+                    service <> :service AS outbox, attempts > 0 OR letter_id IS NOT NULL AS has_run, headers
+                FROM {self._inbox} i WHERE {self._where(which, each)}
+                AND NOT ({IN_FLIGHT} AND leased_until > clock_timestamp()) AND NOT {self._is_claimed}
+                FOR UPDATE SKIP LOCKED"""
+            for row in session.execute(text(query), _values(service, which)):
+                headers = {}
+                with suppress(ValueError, AssertionError):  # an unreadable row becomes a dead letter when it is due
+                    headers = loads(bytes(row.headers))
+                job_id = _get_id(row, headers) if row.outbox else row.job_id
+                found.append(Movable(*row)._replace(job_id=job_id, kind=Wait(row.kind), headers=headers))
+        return sorted(found, key=lambda row: row.id)
+
+    def set_due(self, session: Session, rows: Sequence[Movable], at: datetime) -> None:
+        """Set the due time of locked rows. A job that is held is checked again at that time.
+
+        An outbox message loses its own ETA, until which its worker would otherwise hold it.
+        """
+        statement = f"""
+            UPDATE {self._inbox} i SET available_at = :at, leased_until = NULL, relay_error = NULL,
+                headers = coalesce(moved.headers, i.headers)
+            FROM unnest(CAST(:ids AS bigint[]), CAST(:headers AS bytea[])) AS moved (id, headers)
+            WHERE i.id = moved.id AND i.id = ANY(CAST(:ids AS bigint[]))"""
+        headers = [
+            dumps(row.headers | {"eta": None}) if row.outbox and row.headers.get("eta") else None for row in rows
         ]
+        if rows:
+            session.execute(text(statement), {"at": at, "ids": [row.id for row in rows], "headers": headers})
 
     def _load(self, session: Session, page: str, tenants: Tenants, values: dict[str, Any]) -> list[dict[str, Any]]:
         classifier = Classifier.of(session, self._tables)

@@ -78,6 +78,8 @@ class Scope:
         self.service = harness.settings.service
         self.store = harness.store
         self.clearance = Clearance(harness)
+        #: If set, the reads that need no further audit entry. Each audited read is added.
+        self.audited: set[Hashable] | None = None
         self._limit_to(Permission.view)
 
     def _limit_to(self, *permissions: Permission) -> None:
@@ -262,9 +264,18 @@ class Scope:
 
     def audit_read(self, session: Session, letter: DeadLetter, *, reveal: bool = False) -> None:
         action = Action.revealed if reveal else Action.viewed
-        self.store.dead_letters.audit_action(
-            session, letter, self.identity.name, action, str(letter.reason), status=letter.status
-        )
+        if self.note_read(action, letter.id, letter.replays):
+            self.store.dead_letters.audit_action(
+                session, letter, self.identity.name, action, str(letter.reason), status=letter.status
+            )
+
+    def note_read(self, *what: Hashable) -> bool:
+        """Remember a read, and return whether it needs an audit entry."""
+        if self.audited is None:
+            return True
+        is_new = what not in self.audited
+        self.audited.add(what)
+        return is_new
 
     def audit_list(
         self, session: Session, key: str, rows: Iterable[tuple[str | None, Any]], *, reveal: bool = False
@@ -272,7 +283,7 @@ class Scope:
         """Record that the payloads of these (tenant, ID) pairs were read. Each tenant gets its own entry."""
         by_tenant = defaultdict(list)
         for tenant, row_id in rows:
-            if self.may(Permission.view_payload, tenant):
+            if self.may(Permission.view_payload, tenant) and self.note_read(key, tenant, row_id, reveal):
                 by_tenant[tenant].append(row_id)
         if by_tenant:
             action = Action.revealed if reveal else Action.viewed

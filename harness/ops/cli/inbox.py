@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from harness.core.durations import format_duration
-from harness.core.quoting import quote_positional
+from harness.core.quoting import escape, quote_positional
 from harness.core.state import STATES, Wait
 from harness.ops.cli.terminal import (
     EXIT_CODES,
@@ -34,6 +34,7 @@ from harness.ops.cli.terminal import (
 from harness.ops.cli.unmatched import check_unmatched, is_damaged, reject_damaged, report_unmatched
 from harness.ops.jobs.actions import MAX_CANCELLED
 from harness.ops.jobs.cancel import NotInInbox
+from harness.ops.jobs.rescheduling import Rescheduled
 from harness.store.key_locks import HeldKey
 from harness.store.ordering import MAX_COUNTED
 from harness.store.waiting import JobFilter, select_kinds
@@ -143,15 +144,16 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
     if not job_ids and task is None:
         raise click.UsageError("Specify job IDs or --task.")
     _reject_damaged(job_ids, task)
-    due = current_admin(actor).steering.run_now(job_ids or None, task=task)
-    _report_skipped(job_ids, task, due)
+    result = current_admin(actor).steering.run_now(job_ids or None, task=task)
+    _report_skipped(job_ids, task, result)
+    due = result.changed
     if as_json:
         write_json({"due": due})
     elif due:
         write_line(
             f"{pluralize(len(due), 'job')} due now: {', '.join(due[:MAX_IDS_SHOWN])}{' …' * (len(due) > MAX_IDS_SHOWN)}"
         )
-    else:
+    elif not result.kept:
         write_line(
             "no matching job is waiting in the inbox"
             + (f"; see: celery -A yourapp harness job {quote_positional(job_ids[0])}" if job_ids else "")
@@ -166,8 +168,10 @@ def _reject_damaged(job_ids: Sequence[str], task: str | None) -> None:
     reject_damaged(each for each in filter(is_damaged, filters) if not current_admin().jobs.total(filters[each]))
 
 
-def _report_skipped(job_ids: Sequence[str], task: str | None, changed: Sequence[str]) -> None:
-    done = set(changed)
+def _report_skipped(job_ids: Sequence[str], task: str | None, result: Rescheduled) -> None:
+    if result.warning:
+        click.echo(f"Warning: {escape(result.warning)}", err=True)
+    done = {*result.changed, *result.kept}
     skipped = [each for each in job_ids if each not in done]
     if not done.issubset(job_ids):  # an outbox row is not named after its task's ID
         skipped = [each for each in skipped if not current_admin().jobs.total(JobFilter(job_ids=(each,), task=task))]
@@ -286,18 +290,21 @@ def postpone_(
 ) -> None:
     """Delay waiting jobs --until a time or --for a duration.
 
-    This does not use an attempt. Published and running jobs are unchanged.
+    This does not use an attempt. Published and running jobs are unchanged, and so are those that are due later.
     """
     if until is None:
         raise click.UsageError("Specify --until or --for.")
     _reject_damaged(job_ids, task)
-    moved = current_admin(actor).steering.postpone(job_ids, until, note, task=task)
-    _report_skipped(job_ids, task, moved)
+    result = current_admin(actor).steering.postpone(job_ids, until, note, task=task)
+    _report_skipped(job_ids, task, result)
+    moved = result.changed
     if as_json:
         write_json({"postponed": moved})
+    elif moved or result.kept:
+        write_line(f"{pluralize(len(moved), 'job')} postponed")
     else:
-        write_line(f"{pluralize(len(moved), 'job')} postponed" if moved else "no matching job is waiting in the inbox")
-    ctx.exit(OK if moved else NO_MATCH)
+        write_line("no matching job is waiting in the inbox")
+    ctx.exit(OK if moved or result.kept else NO_MATCH)
 
 
 @inbox.command("received", epilog=EXIT_CODES)

@@ -205,6 +205,8 @@ def _write_last_known(admin: Admin, findings: _Findings) -> None:
         write_line(_describe_last_run(job_id, findings.recorded_runs[0]))
     elif findings.running:
         write_line(f"{findings.running[0].task} {job_id}: running on {findings.running[0].worker}")
+    elif ended := next((task for task in findings.tasks if task.state is HistoryState.terminated), None):
+        write_line(f"{ended.task} {job_id}: {ended.steps[-1]}, at {format_time(ended.since)}")
     else:
         try:
             admin.tasks.reject_workflow(job_id)

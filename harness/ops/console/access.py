@@ -10,7 +10,8 @@ import secrets
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
+from functools import lru_cache
 from hashlib import sha256
 from ipaddress import ip_address, ip_network
 from typing import Annotated, Any, NoReturn
@@ -40,6 +41,10 @@ THROTTLE_WINDOW = 60.0
 CONNECTIONS = 8
 #: The methods that change nothing.
 SAFE = ("GET", "HEAD", "OPTIONS")
+#: Maximum number of open pages whose audited reads are remembered.
+MAX_OPEN_PAGES = 500
+#: Marks the requests of a page's script, which reports an ended session itself.
+SCRIPT_HEADER = "x-harness-console"
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1", "[::1]")
 
 
@@ -73,6 +78,8 @@ class Access:
             ) from None
         self.groups = {name: _group(name, given) for name, given in settings.console_groups.items()}
         self.cache = QueryCache()
+        #: Returns the reads that this process has audited for an identity and the address of a page.
+        self.get_audited = lru_cache(MAX_OPEN_PAGES)(lambda identity, url: set[Hashable]())
         self._links: dict[str, Identity] = {}
         self._failures: dict[str, deque[float]] = defaultdict(deque)
         self._lock = PerProcess(threading.Lock)

@@ -1,4 +1,4 @@
-"""The overview's live section: queues, workers with their running jobs, and throughput."""
+"""The overview's activity: queues, workers with their running jobs, and throughput."""
 
 from __future__ import annotations
 

@@ -148,7 +148,8 @@ def handle_error(request: Request, error: Exception) -> Response:
     """Map an exception to a response."""
     match error:
         case access.Unauthenticated():
-            if not is_api(request) and request.method == "GET" and not request.url.path.endswith("/sign-in"):
+            is_navigation = request.method == "GET" and access.SCRIPT_HEADER not in request.headers
+            if is_navigation and not is_api(request) and not request.url.path.endswith("/sign-in"):
                 return RedirectResponse(_build_sign_in_url(request), status_code=303)
             return error_response(request, 401, "Invalid token", str(error), {"WWW-Authenticate": "Bearer"})
         case access.TooManyAttempts():

@@ -23,10 +23,11 @@ from harness.ops.console import job_list, limits
 from harness.ops.console.editing import build_diff, list_literals, parse_arguments
 from harness.ops.console.format import format_duration
 from harness.ops.console.letters import cause_filter, letter, letters, matching, parse_ids, parse_until
-from harness.ops.console.summaries import PROBE
+from harness.ops.console.summaries import PROBE, find_edit
 from harness.ops.console.view import ROWS, Notice, Rendering, View
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.jobs import steer
+from harness.ops.jobs.rescheduling import Rescheduled
 from harness.ops.letters.bulk import MAX_BULK, FewerLeft
 from harness.ops.letters.bulk_queries import BulkRequest
 from harness.ops.letters.replay import Result, check_reason
@@ -35,9 +36,10 @@ from harness.store.pauses import What
 
 Form = Mapping[str, str]
 #: Takes the view, the form, and the ID in the path or the selected IDs.
-Handler = Callable[[View, Form, Sequence[int]], str | Rendering]
+Handler = Callable[[View, Form, Sequence[int]], str | Notice | Rendering]
 _FIELDS = {"act", "once", "id", "reason", "seen", "newest", "at", "number", "rate", "stop", "until", "kind", "name"}
 _FIELDS |= {"rerun_finished", "current_limits", "to_queue"}
+_DONE = {"now": "made due now", "postpone": "postponed", "cancel": "cancelled"}
 _NAVIGATION = {"do", "told", "act", "before", "after"}
 #: The query parameters that each page's forms may be posted with.
 _FILTERS = {
@@ -47,8 +49,8 @@ _FILTERS = {
 }
 
 
-def submit(view: View, form: Form, ids: Sequence[str]) -> str | Rendering:
-    """Run a form's action, and return the key of its notice or a page that asks for confirmation."""
+def submit(view: View, form: Form, ids: Sequence[str]) -> str | Notice | Rendering:
+    """Run a form's action, and return its notice, the key of one, or a page that asks for confirmation."""
     page, _, number = view.path.strip("/").partition("/")
     handler = HANDLERS.get(f"/{page}/{{id}}" if number else f"/{page}", {}).get(form.get("act", ""))
     if handler is None or len(number) > 18:
@@ -58,7 +60,8 @@ def submit(view: View, form: Form, ids: Sequence[str]) -> str | Rendering:
     unknown |= {name for name in form.keys() - fields if not name.startswith(("argument.", "remove."))}
     if unknown:
         raise UsageError(f"Unknown parameters: {', '.join(sorted(unknown))}. Nothing was done.")
-    return handler(view, form, [int(number)] if number else [*parse_ids(ids)])
+    view.chosen = parse_ids(ids)
+    return handler(view, form, [int(number)] if number else view.chosen)
 
 
 def rejection(view: View, error: Refused | InvalidPayload) -> Notice:
@@ -74,6 +77,9 @@ def rejection(view: View, error: Refused | InvalidPayload) -> Notice:
             number = view.path.rpartition("/")[2]
             if view.path.startswith("/dead-letters/") and number.isdecimal():
                 found = view.reader.letters.get(int(number), payload=False)
+                if edit := find_edit(found):
+                    before = format_duration(view.clock.age(edit["at"]))
+                    return Notice(f"{edit['actor']} edited this dead letter {before} before you. Only that edit runs.")
                 if found.reviewer is not None and found.reviewed_at is not None:
                     did = "discarded" if found.row.status == "discarded" else "replayed"
                     before = format_duration(view.clock.age(found.reviewed_at))
@@ -174,7 +180,8 @@ def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
 def _ask_discard(view: View, form: Form, ids: Sequence[int]) -> Rendering:
     view.reader.require(Permission.discard)
     _check_selection(ids)
-    return letters(view, asked=ids)
+    view.query = {**view.query, "do": "discard-chosen"}
+    return letters(view)
 
 
 def _discard_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -268,17 +275,22 @@ def _unmute(view: View, form: Form, ids: Sequence[int]) -> str:
 # -- waiting jobs ------------------------------------------------------------------------------------------------------
 
 
-def _now(view: View, form: Form, ids: Sequence[int]) -> str:
-    if not view.reader.steering.run_now([view.query.get("id", "")], task=form.get("task")):
-        raise NotWaiting("It is no longer waiting.")
-    return "now"
+def _now(view: View, form: Form, ids: Sequence[int]) -> str | Notice:
+    return _report_move("now", view.reader.steering.run_now([view.query.get("id", "")], task=form.get("task")))
 
 
-def _postpone(view: View, form: Form, ids: Sequence[int]) -> str:
+def _postpone(view: View, form: Form, ids: Sequence[int]) -> str | Notice:
     reason = check_reason(form.get("reason", ""))
-    if not view.reader.steering.postpone([view.query.get("id", "")], parse_until(form), reason, task=form.get("task")):
-        raise NotWaiting("It is no longer waiting.")
-    return "postponed"
+    result = view.reader.steering.postpone([view.query.get("id", "")], parse_until(form), reason, task=form.get("task"))
+    return _report_move("postponed", result)
+
+
+def _report_move(told: str, result: Rescheduled) -> str | Notice:
+    if not result.changed:
+        raise NotWaiting(result.warning or "It is no longer waiting.")
+    if result.warning:
+        return Notice(result.warning, "Postponed." if told == "postponed" else "Made due.", "amber")
+    return told
 
 
 def _stop_job(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -292,16 +304,17 @@ def _terminate(view: View, form: Form, ids: Sequence[int]) -> str:
 def _ask_jobs(action: str, view: View, form: Form, ids: Sequence[int]) -> Rendering:
     view.reader.require(Permission.steer)
     _check_selection(ids, "jobs")
-    return job_list.job_list(view, job_list.Selection(action, len(ids), ids))
+    view.query = {**view.query, "do": f"{action}-chosen"}
+    return job_list.job_list(view)
 
 
-def _steer_chosen(action: str, view: View, form: Form, ids: Sequence[int]) -> str:
+def _steer_chosen(action: str, view: View, form: Form, ids: Sequence[int]) -> Notice:
     view.reader.require(Permission.steer)
     _check_selection(ids, "jobs")
     return _steer_rows(action, view, form, ids)
 
 
-def _steer_all(action: str, view: View, form: Form, ids: Sequence[int]) -> str:
+def _steer_all(action: str, view: View, form: Form, ids: Sequence[int]) -> Notice:
     view.reader.require(Permission.steer, Permission.bulk)
     which = job_list.pinned(view, _number(form, "newest"))
     seen = _number(form, "seen") or 0
@@ -310,16 +323,22 @@ def _steer_all(action: str, view: View, form: Form, ids: Sequence[int]) -> str:
     )
 
 
-def _steer_rows(action: str, view: View, form: Form, ids: Sequence[int]) -> str:
+def _steer_rows(action: str, view: View, form: Form, ids: Sequence[int]) -> Notice:
     steering = view.reader.steering
     reason = form.get("reason", "")
     if action == "cancel":
-        changed = steering.cancel_rows(ids, reason)
+        result = Rescheduled(steering.cancel_rows(ids, reason), [], "")
     elif action == "postpone":
-        changed = steering.reschedule_rows(ids, parse_until(form), check_reason(reason))
+        result = steering.reschedule_rows(ids, parse_until(form), check_reason(reason))
     else:
-        changed = steering.reschedule_rows(ids, None, reason.strip() or None)
-    return job_list.format_result(action, len(changed), len(ids))
+        result = steering.reschedule_rows(ids, None, reason.strip() or None)
+    done = f"{pluralize(len(result.changed), view.noun)} {_DONE[action]}. {result.warning}".rstrip()
+    if skipped := len(ids) - len(result.changed) - len(result.kept):
+        why = f"{skipped:,} had been published, had started or had finished."
+        return Notice(f"{done} {why}", "Some were skipped.", "amber")
+    if action == "cancel":
+        return Notice(f"{done} They are dead letters now, and can be replayed.")
+    return Notice(done, colour="amber" if result.warning else "")
 
 
 def _pause(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -345,12 +364,14 @@ def _pause_target(form: Form) -> tuple[What, str]:
 
 def _run(view: View, form: Form, ids: Sequence[int]) -> str:
     job_id = view.reader.system.run_scheduled(form.get("name", ""))
-    return f"started={job_id}" if view.path == "/schedule" else "run"
+    return f"started={job_id}" if view.path == "/schedule" and view.may("view_payload") else "run"
 
 
-def _drain(view: View, form: Form, ids: Sequence[int]) -> str:
+def _drain(view: View, form: Form, ids: Sequence[int]) -> str | Notice:
     is_drained = form["act"] == "drain"
     view.reader.fleet.set_drained(form.get("name", ""), is_drained)
+    if not is_drained and (warning := view.reader.pausing.describe_paused_queues()):
+        return Notice(warning, "Resumed.", "amber")
     return "drained" if is_drained else "undrained"
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -12,12 +11,11 @@ from typing import Any
 from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import UsageError
 from harness.core.state import STATES, Wait
-from harness.core.text import pluralize
 from harness.features.history.identifiers import Identifiers
 from harness.features.history.search import list_values
-from harness.ops.console.format import build_url, format_cursor, number, parse_cursor, truncate
+from harness.ops.console.format import build_url, format_cursor, parse_cursor, truncate
 from harness.ops.console.letters import UNTIL, pick
-from harness.ops.console.view import ROWS, Button, Notice, Rendering, View
+from harness.ops.console.view import ROWS, Button, Rendering, View
 from harness.ops.console.waits import LABELS, describe_waiting
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.ops.jobs.unfinished import Count, UnfinishedTask
@@ -35,7 +33,6 @@ MAX_RUNNING = 200
 PERIODS = {"3600": "Last hour", "300": "Last 5 minutes", "86400": "Last 24 hours"}
 #: The most jobs that each action takes at once.
 MAX_SELECTED = {"now": MAX_RESCHEDULED, "postpone": MAX_RESCHEDULED, "cancel": MAX_CANCELLED}
-_DONE = {"now": "made due now", "postpone": "postponed", "cancel": "cancelled"}
 _LEADS = {
     RUNNING: "Longest first. Open one to see its stack, or to stop it.",
     "queued": "These are due, and wait for a worker.",
@@ -57,7 +54,7 @@ class Selection:
     newest: int = 0
 
 
-def job_list(view: View, asked: Selection | None = None) -> Rendering:
+def job_list(view: View) -> Rendering:
     """List the jobs in one state."""
     state = _get_state(view)
     query = {name: view.query[name] for name in FILTERS if view.query.get(name)}
@@ -69,7 +66,6 @@ def job_list(view: View, asked: Selection | None = None) -> Rendering:
         "tabs": build_tabs(view, state),
         "filtered": bool(query),
         "clear": build_url(view.here.path, state=state),
-        "notice": _get_notice(view),
     }
     if state == TASKS:
         period = view.query.get("period", "") if view.query.get("period") in PERIODS else "3600"
@@ -88,7 +84,7 @@ def job_list(view: View, asked: Selection | None = None) -> Rendering:
         model |= {"identifiers": _read_identifiers(view, tasks)}
         model |= _build_filters(view, state, any(job.tenant for job in running))
     else:
-        model |= _build_list(view, state, asked) | _list_unstored(view, state)
+        model |= _build_list(view, state) | _list_unstored(view, state)
         row_ids = [job["cursor"][1] for job in model["jobs"]] if view.reader.harness.settings.history else []
         tasks = [*model["unfinished"], *view.unfinished.list_stored(row_ids)]
         model["identifiers"] = _read_identifiers(view, tasks)
@@ -106,9 +102,7 @@ def _read_identifiers(view: View, tasks: Sequence[UnfinishedTask]) -> dict[tuple
         kept = {name: identifiers.reduce(name, value) for name, value in (task.arguments or {}).items()}
         if pairs := [f"{path}={text}" for path, text in list_values(kept) if _is_identifier(text)]:
             texts[task.job_id, task.task] = truncate(" ".join(pairs), 120)
-    unaudited = [task for task in tasks if (task.job_id, task.task) in texts and task.job_id not in view.audited]
-    view.unfinished.audit(unaudited)
-    view.audited.update(task.job_id for task in unaudited)
+    view.unfinished.audit(task for task in tasks if (task.job_id, task.task) in texts)
     return texts
 
 
@@ -202,7 +196,7 @@ def _list_unstored(view: View, state: str) -> dict[str, Any]:
     return {
         "unfinished": held[:MAX_RUNNING],
         "in_workers": count,
-        "queues": reader.sample_queues(names["queue"]) if state == "queued" and not view.live else [],
+        "queues": reader.sample_queues(names["queue"]) if state == "queued" else [],
         "by_task": _group_by_task,
     }
 
@@ -235,16 +229,21 @@ def _build_filters(view: View, state: str, lists_tenants: bool) -> dict[str, Any
     }
 
 
-def _build_list(view: View, state: str, asked: Selection | None) -> dict[str, Any]:
+def _build_list(view: View, state: str) -> dict[str, Any]:
     which = matching(view)
     after = parse_cursor(view.query.get("after") or None)
-    # The stream updates only the counts: rows must not move under a selection.
-    rows = [] if view.live else view.reader.jobs.find(which, limit=ROWS + 1, after=after, payload=False)
+    rows = view.reader.jobs.find(which, limit=ROWS + 1, after=after, payload=False)
+    if after and not rows:  # this page's jobs have moved on
+        after = None
+        rows = view.reader.jobs.find(which, limit=ROWS + 1, payload=False)
     shown = rows[:ROWS]
     choose = view.may("steer")
     can_choose_all = choose and view.may("bulk") and (len(rows) > ROWS or after is not None)
-    action = view.do.removesuffix("-all")
-    if can_choose_all and asked is None and view.do.endswith("-all") and action in MAX_SELECTED:
+    action, _, extent = view.do.partition("-")
+    asked = None
+    if view.chosen and extent == "chosen" and action in ("postpone", "cancel"):
+        asked = Selection(action, len(view.chosen), view.chosen)
+    elif can_choose_all and extent == "all" and action in MAX_SELECTED:
         ids = view.reader.steering.select(which, MAX_SELECTED[action])
         asked = Selection(action, len(ids), newest=max(ids, default=0))
     buttons = [Button("now-all", "Run all now…", asks=True), Button("postpone-all", "Postpone all…", asks=True)]
@@ -265,24 +264,3 @@ def _build_list(view: View, state: str, asked: Selection | None) -> dict[str, An
 def pinned(view: View, newest: int | None) -> JobFilter:
     """Return the page's filter, without the jobs that were stored after its confirmation was shown."""
     return replace(matching(view), newest=newest)
-
-
-def format_result(action: str, changed: int, selected: int) -> str:
-    """Return the `told` parameter that reports a bulk action."""
-    return f"{action}-{changed}-{selected}"
-
-
-def _get_notice(view: View) -> Notice | None:
-    told = re.fullmatch(r"(now|postpone|cancel)-([0-9]{1,6})-([0-9]{1,6})", view.query.get("told", ""))
-    if told is None or view.notice is not None:
-        return view.notice
-    action, changed, selected = told.groups()
-    done = f"{pluralize(int(changed), view.noun)} {_DONE[action]}."
-    skipped = int(selected) - int(changed)
-    if skipped > 0:
-        return Notice(
-            f"{done} {number(skipped)} had been published, had started or had finished.", "Some were skipped.", "amber"
-        )
-    if action == "cancel":
-        return Notice(f"{done} They are dead letters now, and can be replayed.")
-    return Notice(done)

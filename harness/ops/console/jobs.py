@@ -9,24 +9,20 @@ from typing import Any
 from harness.core.errors import Refused
 from harness.core.reasons import is_tracked
 from harness.core.state import TIMED
-from harness.features.history.values import INDEXED_PREFIX
 from harness.ops.access.identity import Permission
-from harness.ops.console.format import build_url, format_duration
+from harness.ops.console.format import build_url
 from harness.ops.console.job_list import job_list
-from harness.ops.console.letters import UNTIL, build_row, describe_step
-from harness.ops.console.runs import list_runs, search_runs
+from harness.ops.console.letters import UNTIL, describe_step, describe_successor
+from harness.ops.console.runs import list_runs
+from harness.ops.console.search import find_namesakes, search
 from harness.ops.console.summaries import describe_job
 from harness.ops.console.timeline import build_timeline
-from harness.ops.console.view import ROWS, Button, Rendering, View
-from harness.ops.console.waits import describe_waiting
+from harness.ops.console.view import Button, Rendering, View
 from harness.ops.errors import NotFound
-from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow, TaskLookup
-from harness.ops.jobs.runs import MAY_HAVE_RUN, NO_RECORD, SEARCH_SYNTAX, explain_arguments, explain_unrecorded
-from harness.ops.jobs.timeline import HistoryState
-from harness.ops.jobs.withheld import explain_withheld
+from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow
+from harness.ops.jobs.runs import explain_arguments
+from harness.ops.jobs.timeline import STEERING, HistoryState
 from harness.ops.records import JobLife
-from harness.schema.tables import PageCursor
-from harness.settings import Settings
 from harness.store.dead_letters import Filter
 
 #: Maximum number of related dead letters, and of related waiting jobs.
@@ -39,27 +35,32 @@ def job(view: View) -> Rendering:
     if not (job_id := _get_job_id(view)):
         return job_list(view)
     lookup = view.reader.tasks
-    stored = lookup.read_stored(job_id, payload=not view.live)
+    stored = lookup.read_stored(job_id, payload=True)
     batches = None if stored else lookup.prepare_search(job_id)
-    found = lookup.complete(job_id, stored, payload=not view.live)
+    found = lookup.complete(job_id, stored, payload=True)
     workflow = lookup.find_workflow(job_id, found)
     if not (found or workflow.runs or workflow.unfinished):
-        return _search(view, lookup, job_id, batches)
+        return search(view, lookup, job_id, batches)
     view.query = {**view.query, "id": job_id}
     acts = _get_buttons(view, found[0]) if found else []
     model = _describe_workflow(view, workflow) | {
         "job_id": job_id,
         "jobs": [_describe_job(view, each) for each in found],
         "related": _related(view, found),
+        "conflicts": view.reader.jobs.conflicts(job_id)[:MAX_RELATED] if stored else [],
         "acts": acts,
         "do": view.asks(acts),
         "until": UNTIL,
+        "results": None,
     }
+    # Most IDs come from links, and only a number is likely to be an argument too. The script keeps the results.
+    if (view.do == "search" or job_id.isdecimal()) and not view.is_refresh:
+        model["results"] = find_namesakes(view, lookup, job_id)
     if model["do"] == "stack":
-        model |= _read_stacks(view, found[0])
-    if not workflow.unfinished and all(each.state in (HistoryState.recorded, HistoryState.done) for each in found):
-        model["live"] = ""  # every refresh would search the history
-    return Rendering("job.html", model, "jobs")
+        model |= {"stacks": [], "why": ""} if view.is_refresh else _read_stacks(view, found[0])
+    # Every refresh searches the history, so a page stops once nothing more is expected.
+    has_ended = all(each.state in (HistoryState.recorded, HistoryState.done) for each in found)
+    return Rendering("job.html", model, "jobs", is_live=bool(workflow.unfinished) or not has_ended)
 
 
 def runs(view: View) -> Rendering:
@@ -76,59 +77,9 @@ def _describe_workflow(view: View, workflow: KnownWorkflow) -> dict[str, Any]:
     return {"timeline": timeline if is_shown else None, "is_cut": workflow.is_cut, "continued": CONTINUED}
 
 
-def _search(view: View, lookup: TaskLookup, words: str, batches: tuple[PageCursor, ...] | None) -> Rendering:
-    settings = view.reader.harness.settings
-    model: dict[str, Any] = {"words": words, "live": "", "unseen": ""}
-    if view.may("view_payload") and not view.live:
-        letters, waiting = view.reader.jobs.search(words, limit=ROWS)
-        reader = lookup.unfinished
-        stored = {row["job_id"] for row in waiting}
-        matches = [task for task in reader.search(words) if task.job_id not in stored]
-        reader.audit(matches[:ROWS])
-        model |= {"runs": [], "rejection": "", "unseen": reader.explain_unseen()}
-        # The history has no index for so short a prefix, and the page is full without it.
-        prefixed = len(waiting) + sum(str(row.job_id).startswith(words) for row in letters)
-        model["skips_runs"] = len(words) < INDEXED_PREFIX and prefixed >= ROWS
-        if lookup.has_history and not model["skips_runs"]:
-            model |= search_runs(view, words, batches)
-        if letters or waiting or matches or model["runs"] or model["rejection"]:
-            model["letters"] = [build_row(view, row, by_error=False) for row in letters]
-            model |= {"waiting": [describe_waiting(row) for row in waiting], "unfinished": matches[:ROWS]}
-            # Hidden jobs can use up the search, and saying so only then would disclose them.
-            model["is_cut"] = max(len(letters), len(waiting), len(matches)) >= ROWS or not view.reader.sees_everything
-            return Rendering("search.html", model)
-    model["recorded"] = _explain_records(settings) if view.do == "rules" else {}
-    return Rendering("no_record.html", model | {"why": _explain_absence(view, words, model["unseen"])}, status=404)
-
-
-def _explain_absence(view: View, words: str, unseen: str) -> str:
-    """Give the likeliest reason why a search has found nothing."""
-    harness = view.reader.harness
-    if not view.may("view_payload"):
-        return "Without the permission view_payload, you can search only by a whole ID."
-    if not harness.settings.history:
-        return 'This does not mean that nothing ran. A success leaves no record unless you set history="ids".'
-    return explain_withheld(harness, words) or unseen or MAY_HAVE_RUN
-
-
-def _explain_records(settings: Settings) -> dict[str, str]:
-    """Say what is and is not recorded."""
-    tracked = "Recorded while they run, and if they fail. A success leaves no record, unless you set harness_history."
-    if settings.history:
-        tracked = f"{NO_RECORD} Records are kept for up to {format_duration(settings.history_ttl)}."
-        tracked = f"{tracked} {SEARCH_SYNTAX} {explain_unrecorded(settings)}".rstrip()
-    return {
-        "Tracked tasks": tracked,
-        "Jobs": f"A success is remembered by its ID for {format_duration(settings.processed_ttl)}, unless the job sets "
-        "remember=. Only a job is deduplicated when it is sent again under the same ID.",
-        "Other tasks": "A task that is neither a job nor tracked leaves no record of its run.",
-        "Not yet started": "A message may have no record while it waits in the broker, or in a worker that holds many.",
-    }
-
-
 def _read_stacks(view: View, job: JobLife) -> dict[str, Any]:
     try:
-        return {"stacks": [] if view.live else view.reader.running.read_stacks(job.job_id, task=job.task), "why": ""}
+        return {"stacks": view.reader.running.read_stacks(job.job_id, task=job.task), "why": ""}
     except (NotFound, Refused) as error:
         return {"stacks": [], "why": str(error) if isinstance(error, Refused) else "It is no longer running."}
 
@@ -146,7 +97,9 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     answer, lead = describe_job(job, view.clock, atomic=view.reader.harness.is_atomic(job.task))
     waits = job.waits
     is_message = bool(waits and waits["outbox"])
-    steps = [] if is_message and not job.dead_letter else [describe_step(step) for step in job.steps]
+    # A plain task's row is only its latest message, so its storing is no event in the task's life.
+    shown = [step for step in job.steps if step.what.startswith(tuple(STEERING.values()))]
+    steps = [describe_step(step) for step in (shown if is_message and not job.dead_letter else job.steps)]
     is_open = job.state in (HistoryState.waiting, HistoryState.sent, HistoryState.claimed, HistoryState.dead)
     if steps and (job.running or is_open):
         steps.append({"at": None, "what": "Now", "kind": "now", "error": ""})
@@ -180,6 +133,9 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
             facts.append((name, other, build_url("/jobs", id=other)))
     if job.dead_letter is not None:
         facts.append(("Dead letter", str(job.dead_letter.id), f"/dead-letters/{job.dead_letter.id}"))
+    if job.state is HistoryState.discarded and job.dead_letter is not None:
+        successor = describe_successor(view, view.reader.letters.get(job.dead_letter.id, payload=False))
+        facts += [("Replaced by", successor["job_id"], build_url("/jobs", id=successor["job_id"]))] if successor else []
     arguments = view.name_arguments(job.task, stored)
     if stored is None and seen and seen.arguments is not None:
         arguments = {"kwargs": seen.arguments}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Query, Response
 from fastapi.encoders import jsonable_encoder
@@ -18,6 +18,7 @@ from harness.ops.console.api import ANY_CASE, ERRORS, BadRequest, Body, Idempote
 from harness.ops.jobs import steer
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.ops.jobs.remote import ActiveRun
+from harness.ops.jobs.rescheduling import Rescheduled
 from harness.ops.jobs.running import RunningJob
 from harness.ops.jobs.workers import WorkerStatus
 from harness.store.pauses import RATE, Pause, What
@@ -81,23 +82,37 @@ def _job_ids(job_ids: list[str]) -> dict[str, list[str]]:
     return {"job_ids": job_ids}
 
 
-@router.post("/inbox/run-now", summary="Run a waiting job now", response_model=Changed)
+class Moved(Changed):
+    """`warning` is present if a job was left unchanged, is still held, or will expire before its new time."""
+
+    warning: str | None = None
+
+
+def _with_warning(body: dict[str, Any], warning: str | None) -> dict[str, Any]:
+    return body | {"warning": warning} if warning else body
+
+
+def _moved(result: Rescheduled) -> dict[str, Any]:
+    return _with_warning(_job_ids(result.changed), result.warning)
+
+
+@router.post("/inbox/run-now", summary="Run a waiting job now", response_model=Moved)
 def run_job_now(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
     """A job that is already published or running is unchanged."""
     admin.require(Permission.view, Permission.steer)
     call = partial(admin.steering.run_now, [given.job_id], given.note, task=given.task)
-    return execute(call, _job_ids, 200)
+    return execute(call, _moved, 200)
 
 
-@router.post("/inbox/postpone", summary="Postpone a waiting job", response_model=Changed)
+@router.post("/inbox/postpone", summary="Postpone a waiting job", response_model=Moved)
 def postpone_job(admin: CurrentAdmin, execute: Idempotent, given: Postpone) -> Response:
-    """This does not use an attempt."""
+    """This does not use an attempt. A job that is already due later is unchanged."""
     admin.require(Permission.view, Permission.steer)
     until = given.until if given.seconds is None else given.seconds
     if until is None or (given.until and given.seconds):
         raise BadRequest("Specify either until or seconds.")
     call = partial(admin.steering.postpone, [given.job_id], until, given.note, task=given.task)
-    return execute(call, _job_ids, 200)
+    return execute(call, _moved, 200)
 
 
 @router.post("/inbox/cancel", summary="Cancel a waiting job", response_model=Changed)
@@ -120,21 +135,22 @@ class BulkSteering(Body):
     note: Text | None = None
 
 
-@router.post("/inbox/bulk", summary="Run, postpone or cancel the matching jobs", response_model=Changed)
+@router.post("/inbox/bulk", summary="Run, postpone or cancel the matching jobs", response_model=Moved)
 def steer_jobs(admin: CurrentAdmin, which: JobQuery, execute: Idempotent, given: BulkSteering) -> Response:
     """Jobs that have started are skipped. Requires `bulk`."""
     admin.require(Permission.view, Permission.steer, Permission.bulk)
     if (given.action == "postpone") != (given.seconds is not None):
         raise BadRequest("Specify seconds to postpone, and only then.")
 
-    def call(then: Then) -> list[str]:
-        if given.action == "cancel":
-            ids = admin.steering.select_confirmed(which, given.expect, MAX_CANCELLED)
-            return admin.steering.cancel_rows(ids, given.note or "", then=then)
+    def cancel(then: Then) -> list[str]:
+        ids = admin.steering.select_confirmed(which, given.expect, MAX_CANCELLED)
+        return admin.steering.cancel_rows(ids, given.note or "", then=then)
+
+    def move(then: Then) -> Rescheduled:
         ids = admin.steering.select_confirmed(which, given.expect, MAX_RESCHEDULED)
         return admin.steering.reschedule_rows(ids, given.seconds, given.note, then=then)
 
-    return execute(call, _job_ids, 200)
+    return execute(cancel, _job_ids, 200) if given.action == "cancel" else execute(move, _moved, 200)
 
 
 @router.get("/running", summary="List running jobs, longest first")
@@ -223,8 +239,10 @@ def drain_worker(admin: CurrentAdmin, execute: Idempotent, given: NamedWorker) -
 
 @router.post("/workers/resume", summary="Make a drained worker consume again", response_model=WorkerStatus)
 def resume_worker(admin: CurrentAdmin, execute: Idempotent, given: NamedWorker) -> Response:
-    """Paused queues stay paused. Requires `platform`."""
-    return execute(partial(admin.fleet.set_drained, given.name, False, given.note), jsonable_encoder, 200)
+    """Paused queues stay paused, and the response's `warning` names them. Requires `platform`."""
+    call = partial(admin.fleet.set_drained, given.name, False, given.note)
+    warning = admin.pausing.describe_paused_queues()
+    return execute(call, lambda worker: _with_warning(jsonable_encoder(worker), warning), 200)
 
 
 @router.get("/pauses", summary="List pauses")
@@ -238,7 +256,7 @@ def pause_this(admin: CurrentAdmin, execute: Idempotent, given: PauseThis) -> Re
     """Applies within 5 seconds. Held jobs use no attempts. For an unknown queue, the response has a `warning`."""
     call = partial(admin.pausing.pause, given.what, given.name, given.note, until=given.until, rate=given.rate)
     warning = steer.get_pause_warning(admin.harness, given.what, given.name)
-    return execute(call, lambda pause: jsonable_encoder(pause) | ({"warning": warning} if warning else {}), 200)
+    return execute(call, lambda pause: _with_warning(jsonable_encoder(pause), warning), 200)
 
 
 @router.post("/pauses/resume", summary="End a pause", response_model=Pause)

@@ -32,7 +32,10 @@ from harness.ops.console.editing import build_fields
 from harness.ops.console.format import build_url, in_one_line, number, truncate
 from harness.ops.console.summaries import (
     PROBE,
+    FailureSummary,
     StatusLabel,
+    describe_job,
+    find_edit,
     get_cause_status,
     get_external_key,
     get_letter_status,
@@ -78,6 +81,9 @@ def causes(view: View) -> Rendering:
         newer=_parse_since(view),
     )
     found = find(muted=which == "muted", closed=which == "closed", limit=ROWS + 1, offset=offset)
+    if offset and not found:  # this page's causes have all been closed
+        offset = 0
+        found = find(muted=which == "muted", closed=which == "closed", limit=ROWS + 1, offset=0)
     nothing = _empty_message(view, "cause")
     shown = found[:ROWS]
     more = len(found) > ROWS
@@ -137,15 +143,14 @@ def matching(view: View, at: datetime | None = None) -> Filter:
     return replace(which, consumer=found.consumer, reason=which.reason or found.reason, fingerprint=found.fingerprint)
 
 
-def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
-    """List dead letters, newest first. `asked` holds the IDs whose discard needs confirmation."""
+def letters(view: View) -> Rendering:
+    """List dead letters, newest first."""
+    asked = view.chosen if view.do == "discard-chosen" else ()
     job = view.query.get("job")
     correlation = view.query.get("correlation")
     closed = view.query.get("which") == "closed"
     which = matching(view)
-    page = view.reader.letters.find(
-        which, limit=ROWS, before=view.number("before"), after=view.number("after"), payload=not view.live
-    )
+    page = _find_page(view, which, ROWS)
     filtered = any(view.query.get(name) for name in ("job", "reason", "correlation", "since", "tenant", "q", "cause"))
     choose = not closed and (view.may("replay") or view.may("discard"))
     # Only the bulk form has the checkbox that confirms the replay of swallowed errors.
@@ -178,6 +183,16 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
         "nothing": _empty_message(view, "dead letter"),
     }
     return Rendering("letters.html", model | _build_list_controls(view, "letters", filtered), "dead-letters")
+
+
+def _find_page(view: View, which: Filter, limit: int) -> Page:
+    """Return the page that the URL names, or the nearest one if its dead letters have all been closed."""
+    find = partial(view.reader.letters.find, which, limit=limit)
+    before, after = view.number("before"), view.number("after")
+    page = find(before=before, after=after)
+    if page.rows or page.older or page.newer or not page.total:
+        return page
+    return replace(find(after=before - 1), older=None) if before else find()
 
 
 def _all(view: View) -> dict[str, Any]:
@@ -338,14 +353,11 @@ def cause(view: View, cause_id: int) -> Rendering:
     found = view.causes.get(cause_id)
     bars = view.causes.bars([found]).get(found.id, [])
     status = get_cause_status(found, view.clock, bars)
-    harness = view.reader.harness
-    summary = summarize_cause(found, atomic=harness.is_atomic(found.task), external=harness.is_external(found.task))
+    summary = advise(view, found)
     which = replace(cause_filter(found), unresolved=found.state is not State.closed)
-    page = view.reader.letters.find(
-        which, limit=ROWS // 2, before=view.number("before"), after=view.number("after"), payload=not view.live
-    )
+    page = _find_page(view, which, ROWS // 2)
     affected = view.causes.affected(found)
-    operation = active_bulk(view)
+    operation = active_bulk(view) or _find_unfinished_bulk(view, found)
     is_replaying = operation is not None and operation.state is ActState.running
     buttons = get_cause_buttons(view, found, summary.is_safe and not found.retries, is_replaying=is_replaying)
     queues = _find_next_queues(view, which)
@@ -355,7 +367,7 @@ def cause(view: View, cause_id: int) -> Rendering:
     notes = get_note_buttons(view, found)
     hours = [f"{view.clock.local(view.clock.now - timedelta(hours=ago)):%H:%M}" for ago in (3, 2, 1)]
     asked = view.asks([*buttons, *notes])
-    readable = [row.id for row in page.rows if row.error_message is not None and not view.live]
+    readable = [row.id for row in page.rows if row.error_message is not None]
     example = view.reader.letters.record(readable[0]) if readable else None
     model = {
         "example": example,
@@ -386,6 +398,13 @@ def cause(view: View, cause_id: int) -> Rendering:
         "pages": _pages(view, page),
     }
     return Rendering("cause.html", model, "dead-letters")
+
+
+def advise(view: View, found: Cause) -> FailureSummary:
+    """Summarise a cause, with advice that this user can follow."""
+    harness = view.reader.harness
+    atomic, external = harness.is_atomic(found.task), harness.is_external(found.task)
+    return summarize_cause(found, atomic=atomic, external=external, may_probe=view.may("replay") and view.may("bulk"))
 
 
 def cause_filter(cause: Cause) -> Filter:
@@ -424,7 +443,7 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
 
 def _find_queues(view: View, rows: Sequence[Row]) -> ReplayQueues:
     """Return the queues to which a replay would send these dead letters."""
-    return view.reader.letters.find_queues([row.id for row in rows] if view.may("replay") and not view.live else ())
+    return view.reader.letters.find_queues([row.id for row in rows] if view.may("replay") else ())
 
 
 def _is_misrouted(queues: ReplayQueues, reasons: set[str]) -> bool:
@@ -434,8 +453,7 @@ def _is_misrouted(queues: ReplayQueues, reasons: set[str]) -> bool:
 
 def _find_next_queues(view: View, which: Filter) -> ReplayQueues:
     """Return the queues of the oldest dead letters, which a cause's buttons replay without a confirmation."""
-    has_buttons = not view.live or "act" in view.query  # the stream updates them while it follows an operation
-    oldest = view.reader.letters.select_pending(which, PROBE) if view.may("replay") and has_buttons else []
+    oldest = view.reader.letters.select_pending(which, PROBE) if view.may("replay") else []
     return view.reader.letters.find_queues([letter_id for letter_id, _ in oldest])
 
 
@@ -445,10 +463,16 @@ def active_bulk(view: View) -> BulkAct | None:
     return next(iter(view.reader.bulk.find(number)), None) if number is not None else None
 
 
+def _find_unfinished_bulk(view: View, found: Cause) -> BulkAct | None:
+    """Return the newest operation on a cause that is still running, or whose jobs are."""
+    own = (each for each in view.reader.bulk.find(limit=10) if each.cause_id == found.id)
+    return next((each for each in own if each.state is ActState.running or each.replayed), None) if found.open else None
+
+
 def get_cause_buttons(view: View, found: Cause, safe: bool, *, is_replaying: bool = False) -> list[Button]:
     """Return a cause's buttons. Jobs that could take effect twice are never replayed without a confirmation.
 
-    `is_replaying` means that a bulk operation which was started from this page is still running.
+    `is_replaying` means that a bulk operation on it is still running.
     """
     buttons = []
     bulk = view.may("bulk")
@@ -503,7 +527,7 @@ def permission_hint(view: View, permission: str) -> str:
 def _build_cause_history(found: Cause) -> list[dict[str, Any]]:
     history = []
     if found.first_at:
-        history.append({"at": found.first_at, "what": "First dead letter", "kind": "bad"})
+        history.append({"at": found.first_at, "what": "Began to fail", "kind": "bad"})
     for note in found.notes:
         at = datetime.fromisoformat(note["at"])
         history.append({"at": at, "what": f"{note['by']}: “{note['text']}”", "kind": ""})
@@ -520,7 +544,7 @@ def _build_cause_history(found: Cause) -> list[dict[str, Any]]:
 
 def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[str, str]] | None = None) -> Rendering:
     """Show one dead letter."""
-    found = view.reader.letters.get(letter_id, payload=not view.live, reveal=reveal)
+    found = view.reader.letters.get(letter_id, reveal=reveal)
     row = found.row
     cause = view.causes.of(row)
     behind = _behind(view, row.id) if found.blocks else 0
@@ -545,6 +569,7 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "permission_hint": permission_hint(view, "replay") if row.resolved_at is None else "",
         "queues": queues,
         "behind": behind,
+        "successor": describe_successor(view, found),
         "diff": diff,
         "fields": build_fields(view.reader.letters.form(row.id), view.given) if view.asks(buttons) == "change" else [],
         "can_read": found.message is not None,
@@ -554,6 +579,15 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "history": _build_letter_history(found),
     }
     return Rendering("letter.html", model, "dead-letters")
+
+
+def describe_successor(view: View, found: Details) -> dict[str, str] | None:
+    """Return the ID and the state of the job that has replaced an edited dead letter, if the user may see them."""
+    edit = find_edit(found)
+    if edit is None or not (job_id := edit["details"].get("job_id")):
+        return None
+    jobs = view.reader.tasks.read_stored(job_id, payload=False)
+    return {"job_id": job_id, "state": describe_job(jobs[0], view.clock)[0] if jobs else "No record is left"}
 
 
 def _behind(view: View, letter_id: int) -> int:

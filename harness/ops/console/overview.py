@@ -19,8 +19,8 @@ from harness.ops.alerts.alerter import ALERTING
 from harness.ops.alerts.explanations import is_named
 from harness.ops.console.activity import build_activity
 from harness.ops.console.format import build_url, format_duration, truncate
-from harness.ops.console.letters import first_line, get_title
-from harness.ops.console.summaries import StatusLabel, get_cause_status, is_urgent, summarize_cause
+from harness.ops.console.letters import advise, first_line, get_title
+from harness.ops.console.summaries import StatusLabel, get_cause_status, is_urgent
 from harness.ops.console.view import Rendering, View
 from harness.ops.console.waits import format_count, get_error
 from harness.ops.jobs.workers import WorkerStatus
@@ -313,9 +313,7 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
 def _describe_cause(view: View, cause: Cause, bars: Sequence[int], *, is_mixed: bool) -> Item:
     status = get_cause_status(cause, view.clock, bars)
     urgent = is_urgent(cause, view.reader.harness.settings)
-    harness = view.reader.harness
-    summary = summarize_cause(cause, atomic=harness.is_atomic(cause.task), external=harness.is_external(cause.task))
-    do = summary.do if cause.pending or cause.retries else ""
+    do = advise(view, cause).do if cause.pending or cause.retries else ""
     title = get_title(cause)
     detail = Markup("{} {}").format(SEVERAL_MESSAGES, status.rest) if is_mixed else status.rest
     item = Item(f"cause-{cause.id}", status, title, f"/causes/{cause.id}", detail, do, bars, cause.open, urgent)

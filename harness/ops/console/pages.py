@@ -1,20 +1,20 @@
 """Routes for the HTML pages and their forms.
 
-Each page is a function of a `View`. The live stream renders the same functions.
+Each page is a function of a `View`. A live page asks for its own address again, so it equals a reload.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
-from urllib.parse import parse_qsl
 
 from fastapi import APIRouter, Depends, Request
-from fastapi.responses import FileResponse, RedirectResponse, Response, StreamingResponse
+from fastapi.responses import FileResponse, RedirectResponse, Response
 from sqlalchemy.exc import IntegrityError
 from starlette.datastructures import FormData
 from starlette.routing import compile_path
@@ -23,11 +23,10 @@ from harness.core.errors import InvalidPayload, Refused, UsageError
 from harness.core.text import clean
 from harness.ops.access.queries import Requests
 from harness.ops.admin import Admin
-from harness.ops.cache import QueryCache
-from harness.ops.console import forms, inbox, jobs, letters, limits, live, overview, system, trends, workers
-from harness.ops.console.access import CurrentAdmin, find_return_url
+from harness.ops.console import forms, inbox, jobs, letters, limits, overview, system, trends, workers
+from harness.ops.console.access import SCRIPT_HEADER, CurrentAdmin, find_return_url
 from harness.ops.console.format import TimeFormatter, parse_zone
-from harness.ops.console.responses import HTMLResponse, encode
+from harness.ops.console.responses import HTMLResponse
 from harness.ops.console.view import Notice, Rendering, View
 from harness.ops.errors import NotFound
 
@@ -37,9 +36,10 @@ STATIC = Path(__file__).parent / "static"
 FILES = {
     "console.css": "text/css",
     "console.js": "text/javascript",
-    "htmx.min.js": "text/javascript",
     "icon.svg": "image/svg+xml",
 }
+#: Maximum number of audited reads that are remembered for one page.
+MAX_AUDITED = 2000
 #: Lifetime of preference cookies, in seconds.
 YEAR = 365 * 86_400
 KEYS = (
@@ -56,7 +56,7 @@ KEYS = (
 
 
 def shortcuts(view: View) -> Rendering:
-    return Rendering("shortcuts.html", {"keys": KEYS})
+    return Rendering("shortcuts.html", {"keys": KEYS}, is_live=False)
 
 
 Page = Callable[..., Rendering]
@@ -91,34 +91,46 @@ def page_at(path: str) -> Callable[[View], Rendering]:
     raise NotFound("No such page.")
 
 
-def build_view(request: Request, reader: Admin, **more: Any) -> View:
+def build_view(request: Request, reader: Admin) -> View:
     """Build the view for a request."""
     root = str(request.scope.get("root_path", "")).rstrip("/")
     cookies = request.cookies
     theme = cookies.get("harness_theme", "")
-    given = {
-        "path": request.url.path.removeprefix(root) or "/",
-        "query": {name: clean(value) for name, value in request.query_params.items()},
-    }
-    view = View(
+    return View(
         reader,
         TimeFormatter(datetime.now(UTC), parse_zone(cookies.get("harness_zone"))),
+        request.url.path.removeprefix(root) or "/",
+        {name: clean(value) for name, value in request.query_params.items()},
         root=root,
         theme=theme if theme in ("light", "dark") else "",
         shortcuts=cookies.get("harness_shortcuts") != "off",
         can_sign_out=request.app.state.access.cookie in cookies,
-        **given | more,
+        is_refresh=request.headers.get(SCRIPT_HEADER) == "refresh",
     )
-    if "notice" not in more and (notice := NOTICES.get(request.query_params.get("told", ""))):
-        view.notice = replace(notice, rest=notice.rest.format(noun=view.noun))
-    return view
 
 
 def show(request: Request, reader: CurrentAdmin) -> Response:
-    """Render a page."""
+    """Render a page. A refresh audits only the reads that its earlier renderings have not."""
     view = build_view(request, reader)
+    if view.path == "/" and view.may("audit") and not view.may("view"):
+        return RedirectResponse(f"{view.root}/audit", status_code=303)
+    view.notice = _find_notice(view)
+    audited = request.app.state.access.get_audited(reader.identity, view.here.url)
+    reader.audited = set(audited) if view.is_refresh else set()
     shown = page_at(view.path)(view)
+    audited |= reader.audited  # only now have their entries committed
+    if len(audited) > MAX_AUDITED:
+        audited.clear()
     return HTMLResponse(view.render(shown), shown.status)
+
+
+def _find_notice(view: View) -> Notice | None:
+    """Return the notice that `told` names: a standard one, or the stored result of the user's own form."""
+    told = view.query.get("told", "")
+    if notice := NOTICES.get(told):
+        return replace(notice, rest=notice.rest.format(noun=view.noun))
+    stored = _find_result(view.reader, told) or {}
+    return Notice(**stored["notice"]) if "notice" in stored else None
 
 
 # -- forms -------------------------------------------------------------------------------------------------------------
@@ -147,7 +159,7 @@ NOTICES = {
     "run": Notice("Sent. The schedule is unchanged."),
     "drained": Notice("The worker has stopped consuming. It shows that in its next report."),
     "undrained": Notice("The worker is consuming again. It shows that in its next report."),
-    "resumed": Notice("Resumed. The held work is being released."),
+    "resumed": Notice("Resumed. The work that nothing else holds is being released."),
 }
 
 
@@ -160,69 +172,47 @@ Sent = Annotated[FormData, Depends(_form)]
 
 def submit(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
     """Run a form's action and redirect. If it is rejected, show why and keep the input."""
-    view = build_view(request, reader, notice=None)
+    view = build_view(request, reader)
     given = {name: clean(value) for name, value in form.items() if isinstance(value, str)}
     if len(request.query_params.multi_items()) > len(view.query):
         raise UsageError("A query parameter is repeated. Nothing was done.")
     once = given.get("once", "")[:100]
-    if (kept := _done_before(reader, once)) is not None:
-        return RedirectResponse(view.link(**kept), status_code=303)
+    if (kept := _find_result(reader, once)) is not None:
+        return _redirect(view, kept)
     try:
         done = forms.submit(view, given, [value for value in form.getlist("id") if isinstance(value, str)])
     except (Refused, InvalidPayload) as error:
         view.notice = forms.rejection(view, error)
         view.given = given
         view.query = {**view.query, "do": given.get("act", "").replace("review", "change")}  # keep the form open
-        return HTMLResponse(view.render(page_at(view.path)(view)), 409)
-    if isinstance(done, Rendering):
-        return HTMLResponse(view.render(done))
-    name, _, number = done.partition("=")
-    result = {name: number} if number else {"told": done}
+        shown = page_at(view.path)(view)
+        return HTMLResponse(view.render(replace(shown, is_live=shown.is_live and not view.chosen)), 409)
+    if isinstance(done, Rendering):  # no address leads to it
+        return HTMLResponse(view.render(replace(done, is_live=False)))
+    result: dict[str, Any]
+    if isinstance(done, Notice):
+        once = once or secrets.token_urlsafe(12)
+        result = {"told": once, "notice": asdict(done)}
+    else:
+        name, _, number = done.partition("=")
+        result = {name: number} if number else {"told": done}
     if once:
         with suppress(IntegrityError), reader.begin() as session:
             reader.store.get(Requests).keep(session, reader.service, reader.identity.name, once, b"", result)
-    return RedirectResponse(view.link(**result), status_code=303)
+    return _redirect(view, result)
 
 
-def _done_before(reader: Admin, once: str) -> dict[str, str] | None:
-    """Return the earlier result if this form was already submitted."""
+def _redirect(view: View, result: dict[str, Any]) -> Response:
+    return RedirectResponse(view.link(**result | {"notice": None}), status_code=303)
+
+
+def _find_result(reader: Admin, once: str) -> dict[str, Any] | None:
+    """Return the result of the form with this token, if it was submitted."""
     if not once:
         return None
     with reader.begin() as session:
         found = reader.store.get(Requests).find(session, reader.service, reader.identity.name, once)
     return None if found is None else dict(found[1])
-
-
-@router.get("/live")
-async def stream(request: Request, reader: CurrentAdmin, page: str) -> Response:
-    """Stream a page's changes."""
-    path, _, query = page.partition("?")
-    render = page_at(path)
-    who = reader.identity
-    zone = request.cookies.get("harness_zone")
-    root = str(request.scope.get("root_path", "")).rstrip("/")
-    audited: set[str | None] = set()
-
-    def render_parts() -> live.Pieces:
-        view = View(
-            reader,
-            TimeFormatter(datetime.now(UTC), parse_zone(zone)),
-            path,
-            {name: clean(value) for name, value in parse_qsl(query)},
-            root,
-            live=True,
-            audited=audited,
-        )
-        view.render(render(view))
-        return view.pieces
-
-    key = ("page", page, who, zone)
-    cache: QueryCache = request.app.state.access.cache
-    return StreamingResponse(
-        (encode(event) async for event in live.events(request, lambda: cache.get(key, render_parts))),
-        media_type="text/event-stream",
-        headers={"X-Accel-Buffering": "no"},
-    )
 
 
 for _path in PAGES:

@@ -42,7 +42,7 @@ def search_runs(view: View, words: str, batches: tuple[PageCursor, ...] | None =
 def _find_page(view: View, which: RunFilter, before: PageCursor | None = None) -> tuple[list[RunRecord], str]:
     """Return a page of runs and one more, or the reason why the search was rejected."""
     try:
-        return view.reader.runs.find(which, limit=ROWS + 1, before=before, payload=not view.live), ""
+        return view.reader.runs.find(which, limit=ROWS + 1, before=before), ""
     except SearchRejected as error:
         return [], str(error)
 
@@ -55,7 +55,6 @@ def list_runs(view: View) -> Rendering:
     shown = found[:ROWS]
     words = view.query.get("q", "")
     model = {
-        "live": "",  # every refresh would repeat the search
         "tabs": build_tabs(view, FINISHED),
         "runs": shown,
         "rejection": rejection,
@@ -72,7 +71,7 @@ def list_runs(view: View) -> Rendering:
         "search": {"name": "q", "value": words, "text": "ID or argument" if view.may("view_payload") else "ID"},
         "picks": _build_picks(view, shown),
     }
-    return Rendering("runs.html", model, "jobs")
+    return Rendering("runs.html", model, "jobs", is_live=False)  # every refresh would repeat the search
 
 
 def _explain_absence(view: View) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from typing import Any
 
 from markupsafe import Markup
 
@@ -32,12 +33,13 @@ from harness.ops.alerts.expected import is_routine
 from harness.ops.console.advice import name_fields
 from harness.ops.console.format import TimeFormatter, format_duration, number
 from harness.ops.jobs.lookup import CONTINUED
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, has_completed, is_confirmed
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, has_completed, is_confirmed, was_edited
 from harness.ops.jobs.unfinished import UnfinishedTask
 from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, Retries, State
 from harness.ops.records import Details, JobLife
 from harness.settings import Settings
+from harness.store.audit import Action
 from harness.store.dead_letters import is_withdrawn
 
 RED = "red"
@@ -120,6 +122,9 @@ def _get_state_label(cause: Cause, clock: TimeFormatter, bars: Sequence[int]) ->
         case State.still_failing:
             recent = sum(bars[-2:])
             died = f"At least {pluralize(recent, noun)} failed in the last 10 minutes" if recent else "It keeps failing"
+            if recent > 1 and (recent > cause.open or cause.failed_again or cause.replaying or cause.resolved):
+                # The bars count a replayed job each time that it fails.
+                died = f"It has {pluralize(cause.open, f'open {noun}')}, and at least {recent:,} failures in 10 minutes"
             begun = clock.mark(cause.first_at)
             return StatusLabel(
                 "Still failing",
@@ -165,7 +170,9 @@ def _sentence(*parts: str) -> str:
     return Markup("{}, {} {}.").format(*parts)
 
 
-def summarize_cause(cause: Cause, *, atomic: bool = True, external: bool = False) -> FailureSummary:
+def summarize_cause(
+    cause: Cause, *, atomic: bool = True, external: bool = False, may_probe: bool = True
+) -> FailureSummary:
     """Summarise a cause's open dead letters."""
     if cause.state is State.closed:
         done = f"{pluralize(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
@@ -197,7 +204,7 @@ def summarize_cause(cause: Cause, *, atomic: bool = True, external: bool = False
     elif has_probe_worked(cause) and colour == GREEN:
         do = f"Replay the other {number(cause.pending)}."
         rest = f". Their {WRITES_ONCE}"
-    elif cause.pending > PROBE and colour == GREEN and cause.reason not in SELDOM_REPLAYED:
+    elif may_probe and cause.pending > PROBE and colour == GREEN and cause.reason not in SELDOM_REPLAYED:
         do += f" Start with {PROBE} as a probe."
     then = means(cause.reason, cause.open, cause.consumer, atomic=atomic, fingerprint=cause.fingerprint)
     return FailureSummary(what, then, do, safe, colour, rest)
@@ -267,6 +274,9 @@ def get_letter_status(
     noun = _get_noun(row.consumer)
     if is_withdrawn(row.error_type, letter.lineage):
         return StatusLabel("Withdrawn", INK, rest=_COMPLETED if has_completed(letter.lineage) else _WITHDRAWN)
+    if edit := find_edit(letter):
+        text = Markup("{} edited it {}: {}").format(edit["actor"], _when(edit["at"], clock), edit["reason"])
+        return StatusLabel("Replaced", INK, rest=text)
     if row.status == "discarded":
         who = letter.reviewer
         when = _when(row.resolved_at, clock)
@@ -314,6 +324,11 @@ def get_letter_status(
     )
 
 
+def find_edit(letter: Details) -> dict[str, Any] | None:
+    """Return the audit entry of the edit that has replaced a dead letter with a new job."""
+    return next((entry for entry in letter.audit if entry["action"] == Action.edited), None)
+
+
 def _when(at: datetime | None, clock: TimeFormatter) -> str:
     """Format a time for a sentence: `2 s ago`, `at 03:12`, `on Wed 22:05`, `on 12 Dec`."""
     mark = clock.mark(at)
@@ -334,6 +349,7 @@ def summarize_letter(letter: Details, *, atomic: bool = True) -> FailureSummary:
         then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once." if atomic else "It succeeded."
         then = _CONFIRMED if is_confirmed(letter.lineage) else then
         then = "It will not run." if row.status == "discarded" else then
+        then = "A new job with the edited arguments stands in for it." if find_edit(letter) else then
         then = _WITHDRAWN if is_withdrawn(row.error_type, letter.lineage) else then
         then = _COMPLETED if has_completed(letter.lineage) else then
         return FailureSummary(what, then, "Nothing.", "Nothing to replay", INK, ".")
@@ -390,7 +406,7 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
         return heading, Markup("It is running on {}{}.{}").format(run.worker, since, doubt)
     if (task := job.unfinished) is not None:
         return _describe_message(job, task.place, (task.attempt or 1) - 1, task.eta, clock)
-    if (row := job.waits) and row.get("outbox") and row["kind"] in (*TIMED, *STATES["queued"]):
+    if (row := job.waits) and row.get("outbox") and not row["paused"] and row["kind"] in (*TIMED, *STATES["queued"]):
         eta = row["available_at"] + AHEAD_OF_ETA if row["kind"] in TIMED else None
         return _describe_message(job, f"{job.status} in {row['queue']}", row["attempts"], eta, clock)
     if job.skipped:
@@ -419,6 +435,12 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
             return "Running", "A worker has claimed it, and has not reported an outcome."
         case HistoryState.sent:
             return "Queued or running", Markup("It was sent {}.").format(_when(job.since, clock))
+        case HistoryState.terminated:
+            return "Terminated", Markup("Its worker was told to end it {}. No later run is known.").format(
+                _when(job.since, clock)
+            )
+        case HistoryState.discarded if letter and was_edited(letter.id, job.steps):
+            return "Replaced", "Its dead letter was edited, and a new job stands in for it."
         case HistoryState.discarded:
             return "Discarded", "Its dead letter was discarded, so it will not run."
         case HistoryState.dead if letter is not None:
@@ -474,7 +496,7 @@ def _waits(job: JobLife, clock: TimeFormatter, warning: str) -> tuple[str, str]:
         rest += f" {pluralize(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
         rest += f": {seen['error_message']}" if seen.get("error_message") else "."
     match job.current:
-        case CurrentState(wait=Wait.pause):
+        case _ if seen.get("paused"):
             return "Paused", f"{rest} {seen['paused'][:1].upper()}{seen['paused'][1:]}."
         case CurrentState(wait=Wait.lease, lease=lease):
             return "Held", f"{rest} It is waiting for {lease or 'a lock or a limit'}."

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from functools import partial
-from itertools import groupby
 from typing import Any
 
 from harness.core.text import pluralize
@@ -15,6 +15,7 @@ from harness.ops.checks.run import diagnose
 from harness.ops.console.letters import pick
 from harness.ops.console.overview import IMPACT, processes
 from harness.ops.console.view import ROWS, Rendering, View
+from harness.ops.console.workers import describe_unhealthy
 from harness.ops.letters.reading import MAX_COUNT
 from harness.schema.tables import ALL_TENANTS
 from harness.store.audit import Action
@@ -22,6 +23,10 @@ from harness.store.pauses import What
 
 #: Seconds for which stale check and seal results are shown while they are recomputed.
 CHECKS_GRACE = 60.0
+#: The rows of the audit log that each query of a page reads. One action on many dead letters has a row for each.
+BATCHES = (ROWS + 1, 500, 5000, 5000)
+#: The longest gap between two rows of one action.
+SAME_ACTION = timedelta(minutes=1)
 #: The description of each action. `{}` is its subject.
 DESCRIPTIONS: dict[str, str] = {
     Action.dead_lettered: "wrote {}",
@@ -73,7 +78,10 @@ def system(view: View) -> Rendering:
     bad = [each for each in found if each.verdict in (Severity.broken, Severity.warning, Severity.unknown)]
     heading = "All processes are running"
     lead = "Every known process has a recent heartbeat."
-    if silent:
+    if unhealthy := describe_unhealthy(view.reader.fleet.find()):
+        heading = unhealthy
+        lead = "The Workers page shows the last reports."
+    elif silent:
         means, do = IMPACT.get(silent[0].role, ("", "Start it again."))
         heading = (
             f"{silent[0].what} has no heartbeat"
@@ -105,33 +113,20 @@ def _warning(finding: Finding) -> dict[str, str]:
 
 def audit(view: View) -> Rendering:
     """Show the audit log, newest first."""
-    action = view.query.get("what", "").lower()
-    actor = view.query.get("who") or None
-    rows = view.reader.audit_log.find(
-        limit=ROWS + 1,
-        before=view.number("before"),
-        actor=actor,
-        action=action if action in list(Action) else OPERATOR_ACTIONS,
-        job_id=view.query.get("q") or None,
-    )
+    groups, is_cut = _read_groups(view)
     heading, lead = _describe_integrity(view.reader)
-    shown = rows[:ROWS]
+    shown = groups[:ROWS]
     filtered = any(view.query.get(name) for name in ("who", "what", "q"))
     model = {
         "heading": heading,
         "lead": lead,
-        "entries": [_entry([*same]) for _, same in groupby(shown, key=_group_key)],
-        "pages": _Older(view.link(before=shown[-1]["id"]) if len(rows) > ROWS else ""),
-        "search": {"name": "q", "value": view.query.get("q", ""), "text": "ID"},
+        "entries": [_entry(rows, is_cut=is_cut and rows is groups[-1]) for rows in shown],
+        "pages": _Older(view.link(before=shown[-1][-1]["id"]) if is_cut or len(groups) > ROWS else ""),
+        "search": {"name": "q", "value": view.query.get("q", ""), "text": "ID of a job or dead letter"},
         "kept": {},
         "picks": [
             pick(view, "what", "Action", [("", "By operators"), *_CHOICES]),
-            pick(
-                view,
-                "who",
-                "Actor",
-                [("", "All actors"), *((who, who) for who in sorted({row["actor"] for row in rows}))],
-            ),
+            {"name": "who", "label": "Actor", "choices": None, "value": view.query.get("who", "")},
         ],
         "nothing": "No entry matches the filter." if filtered else "No operator actions yet.",
         "filtered": filtered,
@@ -140,13 +135,42 @@ def audit(view: View) -> Rendering:
     return Rendering("audit.html", model, "audit")
 
 
+def _read_groups(view: View) -> tuple[list[list[dict[str, Any]]], bool]:
+    """Read the log until more than a page of entries has begun. The flag says that the last one may have more rows."""
+    groups: list[list[dict[str, Any]]] = []
+    before = view.number("before")
+    for size in BATCHES:
+        rows = _read_rows(view, size, before)
+        for row in rows:
+            if groups and _continues(groups[-1][-1], row):
+                groups[-1].append(row)
+            else:
+                groups.append([row])
+        if len(rows) < size or len(groups) > ROWS:
+            return groups, False
+        before = rows[-1]["id"]
+    return groups, True
+
+
+def _read_rows(view: View, limit: int, before: int | None) -> list[dict[str, Any]]:
+    action = view.query.get("what", "").lower()
+    words = view.query.get("q") or None
+    default = None if words else OPERATOR_ACTIONS
+    which: dict[str, Any] = {"actor": view.query.get("who", "").strip() or None, "limit": limit, "before": before}
+    find = partial(view.reader.audit_log.find, action=action if action in list(Action) else default, **which)
+    rows = find(job_id=words)
+    if (letter_id := view.number("q")) is not None:
+        rows = [*{row["id"]: row for row in rows + find(letter_id=letter_id)}.values()]
+    return sorted(rows, key=lambda row: -row["id"])[:limit]
+
+
 def _describe_integrity(reader: Admin) -> tuple[str, str]:
     """Verify the newest seals, and return a heading that claims no more than was checked."""
     if reader.identity.tenants_for(Permission.audit).names is not None:
         return "Audit log", "Actions on your tenants’ jobs. Checking the log’s seals requires access to all tenants."
     found = reader.cached(partial(verify, reader.database, reader.store, newest=MAX_COUNT), "seals", grace=CHECKS_GRACE)
     command = "To verify the whole log: celery -A yourapp harness audit verify"
-    if found.differences or "audit" in reader.alerting.summary()[0]:
+    if found.differences or (reader.identity.may(Permission.view) and "audit" in reader.alerting.summary()[0]):
         what = found.named[0].capitalize() if found.named else "An older entry does not match its seal"
         return "The audit log was modified", f"{what}. {command}"
     if not found.sealed:
@@ -186,16 +210,19 @@ class _Older:
         self.older = older
 
 
-def _group_key(row: dict[str, Any]) -> tuple[Any, ...]:
-    """Group entries with the same actor, action, reason and minute, if they are about dead letters."""
-    if not row["letter_id"]:
-        return (row["id"],)
-    return row["actor"], row["action"], row["reason"], row["at"].replace(second=0, microsecond=0)
+def _continues(newer: dict[str, Any], older: dict[str, Any]) -> bool:
+    """Return whether two adjacent rows record one action on dead letters. That includes the start of a bulk one."""
+    if not newer["letter_id"] or (newer["actor"], newer["reason"]) != (older["actor"], older["reason"]):
+        return False
+    if older["action"] == Action.bulk:
+        started = {"replay": Action.replayed, "discard": Action.discarded}.get(older["details"].get("action"))
+        return bool(newer["action"] == started)
+    return bool(older["letter_id"] and newer["action"] == older["action"] and newer["at"] - older["at"] < SAME_ACTION)
 
 
-def _entry(rows: list[dict[str, Any]]) -> dict[str, Any]:
+def _entry(rows: list[dict[str, Any]], *, is_cut: bool) -> dict[str, Any]:
     row = rows[0]
-    count = len(rows)
+    count = len({each["letter_id"] for each in rows} - {None})
     letter = row["letter_id"]
     details = row["details"] or {}
     what = (
@@ -208,8 +235,15 @@ def _entry(rows: list[dict[str, Any]]) -> dict[str, Any]:
         about = f"cause {cause}"
     if count > 1:
         what, about = pluralize(count, "dead letter"), f"{about} and {pluralize(count - 1, 'other')}"
+    total = (rows[-1]["details"] or {}).get("dead_letters")  # a bulk operation's own row is the oldest
+    if count and total and total > count:
+        what = f"{count:,} of {pluralize(total, 'dead letter')}"
+    elif is_cut and count > 1:
+        what = f"{what}, continued on the next page"
     action = "unmuted" if row["action"] == Action.muted and details.get("seconds") == 0 else row["action"]
     description = DESCRIPTIONS.get(action, action.replace("_", " ") + " {}").replace("{}", what)
+    if action == Action.bulk and total:
+        description = f"started a bulk {details['action']} of {pluralize(total, 'dead letter')}"
     if action == Action.erased and not letter:
         description = f"erased the data of {row['job_id'] or 'the tenant ' + str(row['tenant'])}"
     return {

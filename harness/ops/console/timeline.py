@@ -18,7 +18,7 @@ MIN_WIDTH = 0.6
 #: The status of a step that is known only from the message of an earlier one.
 NOT_SEEN = "not seen yet"
 #: The outcomes after which the later steps are not sent.
-_STOPPED = ("failed", "revoked", "expired")
+_STOPPED = ("failed", "revoked", "expired", "cancelled")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +97,8 @@ def build_timeline(workflow: KnownWorkflow, now: datetime) -> Timeline:
         if lines[sender.job_id, sender.task].status != "ignored":  # `replace()` gives its steps to another task
             for job_id, name in sender.steps:
                 get_line(job_id, name, sender.job_id)
+    for key in lines.keys() & workflow.stopped.keys():
+        lines[key].status = workflow.stopped[key]
     return Timeline(start, seconds, list(_walk(list(lines.values()))))
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
-from markupsafe import Markup, escape
+from markupsafe import Markup
 
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.durations import format_seconds
@@ -85,6 +85,8 @@ class Rendering:
     #: The active navigation item.
     page: str = ""
     status: int = 200
+    #: Whether the browser keeps asking for the page, and merges the changes.
+    is_live: bool = True
 
 
 @dataclass(slots=True)
@@ -92,7 +94,8 @@ class View:
     """One request for a page.
 
     `root` is the mount path and `path` is relative to it. `notice` reports an action's result, and `given` holds the
-    input of a redisplayed form. `live` is set when rendering for the stream, and `can_sign_out` if there is a session.
+    input of a redisplayed form, whose selected rows are `chosen`. `is_refresh` is set when a live page asks for itself
+    again, and `can_sign_out` if there is a session.
     """
 
     reader: Admin
@@ -105,10 +108,8 @@ class View:
     can_sign_out: bool = False
     notice: Notice | None = None
     given: Mapping[str, str] = field(default_factory=dict)
-    live: bool = False
-    pieces: dict[str, str] = field(default_factory=dict)
-    #: The IDs whose arguments are already audited as read. A stream keeps them from one rendering to the next.
-    audited: set[str | None] = field(default_factory=set)
+    chosen: Sequence[int] = ()
+    is_refresh: bool = False
     causes: CauseReader = field(init=False)
     unfinished: UnfinishedTasks = field(init=False)
 
@@ -176,10 +177,7 @@ class View:
         return build_url(self.here.path, self.here.query, **changed)
 
     def render(self, shown: Rendering) -> str:
-        """Render the page, and collect its live parts in `pieces`."""
-        stream = (
-            "" if shown.status != 200 else build_url(f"{self.root}/live", page=build_url(self.path, self.here.query))
-        )
+        """Render the page."""
         model = {
             "service": self.reader.service,
             "open_count": self.causes.names()[2],
@@ -203,21 +201,14 @@ class View:
             "notice": self.notice,
             "given": _Given(self.given),
             "hidden": self._hidden,
-            "live_part": self._live_part,
-            "live": stream,
+            "chosen": self.chosen,
+            "live": build_url(self.here.path, self.query) if shown.is_live else "",
         }
         return named(templates().get_template(shown.template).render(model | shown.model))
 
     def _hidden(self) -> str:
         """Return a form's idempotency token."""
         return Markup('<input type="hidden" name="once" value="{}">').format(secrets.token_urlsafe(12))
-
-    def _live_part(self, name: str, tag: str = "span", kind: str = "", *, caller: Callable[[], str]) -> str:
-        """Mark a block that the stream updates: `{% call live_part("total") %}…{% endcall %}`."""
-        text = Markup(with_app(caller()))
-        self.pieces[name] = text
-        css = f' class="{escape(kind)}"' if kind else ""
-        return Markup(f'<{tag} id="live-{escape(name)}" data-live{css}>{text}</{tag}>')
 
 
 def named(page: str) -> str:

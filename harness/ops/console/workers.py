@@ -5,6 +5,7 @@ from __future__ import annotations
 from harness.core.task_names import ALERT, SEAL
 from harness.core.text import pluralize
 from harness.ops.console.view import Rendering, View
+from harness.ops.jobs.workers import WorkerStatus
 
 #: Seconds after which an overdue schedule entry counts as missed.
 LATE = 120.0
@@ -13,12 +14,7 @@ LATE = 120.0
 def workers(view: View) -> Rendering:
     """List the workers, each with its running tasks."""
     found = view.reader.fleet.find()
-    unhealthy = [worker for worker in found if worker.is_unhealthy]
-    heading = pluralize(len(found), "worker") if found else "No worker is reporting"
-    if len(unhealthy) == 1:
-        heading = f"{unhealthy[0].name} is {unhealthy[0].state}"
-    elif unhealthy:
-        heading = f"{len(unhealthy)} of {len(found)} workers are unhealthy"
+    heading = describe_unhealthy(found) or (pluralize(len(found), "worker") if found else "No worker is reporting")
     model = {
         "heading": heading,
         "workers": found,
@@ -26,6 +22,14 @@ def workers(view: View) -> Rendering:
         "can_steer": view.may("steer") and view.may("platform"),
     }
     return Rendering("workers.html", model, "workers")
+
+
+def describe_unhealthy(found: list[WorkerStatus]) -> str:
+    """Name the unhealthy workers in a heading, or return an empty string."""
+    unhealthy = [worker for worker in found if worker.is_unhealthy]
+    if len(unhealthy) == 1:
+        return f"{unhealthy[0].name} is {unhealthy[0].state}"
+    return f"{len(unhealthy)} of {len(found)} workers are unhealthy" if unhealthy else ""
 
 
 def schedule(view: View) -> Rendering:

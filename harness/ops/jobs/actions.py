@@ -19,6 +19,7 @@ from harness.ops.access.scope import Collaborator, Scope, Then, noop
 from harness.ops.errors import Forbidden, NotFound, requiring_audit
 from harness.ops.jobs import steer
 from harness.ops.jobs.cancel import cancel_job, cancel_unless_started, cancel_waiting
+from harness.ops.jobs.rescheduling import Rescheduled, reschedule
 from harness.ops.jobs.running import RunningJobs
 from harness.ops.jobs.terminate import terminate_job, terminate_task
 from harness.ops.letters.replay import check_reason
@@ -57,10 +58,10 @@ class JobSteering(Collaborator):
     @requiring_audit()
     def run_now(
         self, job_ids: Sequence[str] | None, reason: str | None = None, *, task: str | None = None, then: Then = noop
-    ) -> list[str]:
-        """Make waiting jobs due now, and return the IDs changed. `job_ids=None` means every job of `task`."""
-        options = self._authorize_jobs(job_ids, task)
-        return steer.run_now(self.harness, self.actor, job_ids=job_ids, reason=reason, then=then, **options)
+    ) -> Rescheduled:
+        """Make waiting jobs due now. `job_ids=None` means every job of `task`."""
+        which = JobFilter(job_ids=None if job_ids is None else tuple(job_ids), **self._authorize_jobs(job_ids, task))
+        return reschedule(self.harness, which, None, self.actor, reason, then)
 
     @requiring_audit()
     def postpone(
@@ -71,11 +72,11 @@ class JobSteering(Collaborator):
         *,
         task: str | None = None,
         then: Then = noop,
-    ) -> list[str]:
-        """Delay waiting jobs until a time, or by seconds from now, and return the IDs changed."""
-        options = self._authorize_jobs(job_ids, task) | {"until": until, "reason": reason}
+    ) -> Rescheduled:
+        """Delay waiting jobs until a time, or until that many seconds from now."""
+        which = JobFilter(job_ids=tuple(job_ids), **self._authorize_jobs(job_ids, task))
         _check_future(until)
-        return steer.postpone(self.harness, job_ids, self.actor, then=then, **options)
+        return reschedule(self.harness, which, until, self.actor, reason, then)
 
     @requiring_audit()
     def cancel(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> list[Dead]:
@@ -111,11 +112,11 @@ class JobSteering(Collaborator):
     @requiring_audit()
     def reschedule_rows(
         self, row_ids: Sequence[int], until: datetime | float | None, reason: str | None = None, *, then: Then = noop
-    ) -> list[str]:
-        """Postpone selected jobs, or make them due now if `until` is None. Return the IDs of those changed."""
+    ) -> Rescheduled:
+        """Postpone selected jobs, or make them due now if `until` is None."""
         _check_future(until)
         own = self.select(JobFilter(row_ids=tuple(row_ids)), len(row_ids))
-        return steer.reschedule(self.harness, JobFilter(row_ids=tuple(own)), until, self.actor, reason, then)
+        return reschedule(self.harness, JobFilter(row_ids=tuple(own)), until, self.actor, reason, then)
 
     @requiring_audit()
     def cancel_rows(self, row_ids: Sequence[int], reason: str, *, then: Then = noop) -> list[str]:

@@ -145,6 +145,8 @@ class Limiting(Collaborator):
             if (limit := self.get_definitions().get(name)) is None:
                 raise self._no_such_limit(name)
             allowance = _check_override(limit, key, numbers)
+            if key is not None and key != key.strip() and not self._is_in_use(session, name, key):
+                raise UsageError(f"The key {key!r} starts or ends with whitespace, and no job uses it. Remove that.")
             if not (reason := bounded(reason.strip(), 1000)):
                 raise ReasonMissing("A reason is required to override a limit.")
             stored = _get_stored_name(name, key)
@@ -168,6 +170,10 @@ class Limiting(Collaborator):
             self.scope.audit_action(session, Action.limit_reset, reason, limit=name, key=key)
             then(session, allowance)
         return allowance
+
+    def _is_in_use(self, session: Session, name: str, key: str) -> bool:
+        stored = _get_stored_name(name, key)
+        return any(row.name == stored for row in self.store.get(LimitKeys).list_use(session, self.service))
 
     def _apply(self, session: Session, stored: str, allowance: Allowance) -> None:
         capacity = allowance.concurrency or MAX_WOKEN

@@ -2,28 +2,33 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property
 
 from sqlalchemy import select
 
+from harness.core.failure import Reason
 from harness.core.message import job_key
 from harness.core.reasons import is_tracked, tracked_consumer
-from harness.core.state import WAIT_NAMES
+from harness.core.state import STATES, WAIT_NAMES
 from harness.core.task_names import matches
 from harness.features.history.values import RunFilter, looks_like_values
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound, QueueUnsearched, WorkflowId
+from harness.ops.jobs.pausing import Pausing
 from harness.ops.jobs.reading import JobReader
 from harness.ops.jobs.runs import MAX_RUNS, RunReader, RunRecord
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, steering_step
 from harness.ops.jobs.unfinished import UnfinishedTask, UnfinishedTasks
 from harness.ops.records import JobLife
 from harness.schema import capabilities
 from harness.schema.tables import PageCursor
+from harness.store.audit import Action
+from harness.store.inbox import outside_consumer
 
 #: The outcomes after which a task runs again.
 CONTINUED = ("retried", "postponed", "requeued")
@@ -39,11 +44,15 @@ CATCHES_ERRORS = (
 
 @dataclass(frozen=True, slots=True)
 class KnownWorkflow:
-    """The runs and the unfinished tasks of one workflow. With `is_cut`, it has more."""
+    """The runs and the unfinished tasks of one workflow. With `is_cut`, it has more.
+
+    `stopped` has the awaited steps that are dead letters, by ID and task. Each is `cancelled` or `failed`.
+    """
 
     runs: list[RunRecord]
     unfinished: list[UnfinishedTask]
     is_cut: bool = False
+    stopped: dict[tuple[str | None, str], str] = field(default_factory=dict)
 
 
 class TaskLookup(Collaborator):
@@ -89,6 +98,8 @@ class TaskLookup(Collaborator):
         An ID that has finished may have been sent again. Without `thorough`, only the queues' samples are read for it.
         """
         runs = self._find_attempts(job_id, payload=payload)
+        accepted = [run for run in runs if not _is_rejected(run)]
+        runs = accepted if accepted or stored else runs
         reader = self.unfinished
         seen = [*reader.list_running(), *reader.list_held()]
         seen = [task for task in seen if task.job_id == job_id and not task.has_ended(runs)]
@@ -100,9 +111,16 @@ class TaskLookup(Collaborator):
         if payload:
             reader.audit(seen)
         unfinished = {task.task: task if payload else replace(task, arguments=None) for task in reversed(seen)}
-        others = dict.fromkeys([*unfinished, *(run.task for run in runs)]).keys() - {life.task for life in stored}
+        steering = defaultdict(list)
+        for entry in JobReader(self.scope).list_steering(job_id):
+            steering[self._name_task(entry["consumer"], stored)].append(entry)
+        terminated = [task for task, entries in steering.items() if entries[-1]["action"] == Action.terminated]
+        others = {*unfinished, *(run.task for run in runs), *terminated} - {life.task for life in stored}
         lives = []
         for life in [*stored, *(self._build_empty(job_id, task) for task in sorted(others))]:
+            if steps := [*map(steering_step, steering[life.task])]:
+                steps = sorted([*life.steps, *steps], key=lambda step: (step.what == REPLAY_SUCCEEDED, step.at))
+                life = replace(life, steps=steps)
             own = [run for run in runs if run.task == life.task]
             lives.append(self._merge(life, own, unfinished.get(life.task)))
         return _sort_by_relevance(lives, {spec.consumer for spec in self.harness.jobs().values()})
@@ -123,15 +141,17 @@ class TaskLookup(Collaborator):
             if not more or len(found) > MAX_RUNS:
                 break
             ids |= more
-        runs = [*{run.cursor: run for run in [*found[:MAX_RUNS], *runs]}.values()]
+        runs = [*{run.cursor: run for run in [*found[:MAX_RUNS], *runs] if not _is_rejected(run)}.values()]
         # The inbox is searched by ID, so it shows these behind a backlog of any size.
         awaited = {step[0] for each in runs for step in each.steps} - {run.job_id for run in runs}
         awaited |= {run.job_id for run in runs if run.job_id and run.outcome in CONTINUED}
         if awaited := awaited | {life.job_id for life in lives if life.waits}:
             members += [task for task in reader.list_all(awaited) if task.job_id in awaited]
         current = {(task.job_id, task.task): task for task in [*members, *own] if not task.has_ended(runs)}
+        missing = awaited - {job_id for job_id, _ in current}
+        stopped = self._find_stopped(missing) if missing else {}
         is_cut = len(found) > MAX_RUNS or bool(more) or len(current) > MAX_RUNS
-        return KnownWorkflow(runs, [*current.values()][-MAX_RUNS:], is_cut)
+        return KnownWorkflow(runs, [*current.values()][-MAX_RUNS:], is_cut, stopped)
 
     def reject_workflow(self, job_id: str) -> None:
         """Raise WorkflowId if an ID without a task belongs to a workflow, which only the console can draw."""
@@ -166,6 +186,26 @@ class TaskLookup(Collaborator):
                 since = related[-1].finished_at
         return self._history.find_attempts(job_id, payload=payload, since=since) if self.has_history else []
 
+    def _name_task(self, consumer: str, stored: list[JobLife]) -> str:
+        """Return the task of an audit entry's consumer."""
+        known = {spec.consumer: task for task, spec in self.harness.jobs().items()}
+        known |= {life.consumer: life.task for life in stored}
+        name = consumer.removeprefix(tracked_consumer(self.service, "")).removeprefix(
+            outside_consumer(self.service, "")
+        )
+        return known.get(consumer) or name.removeprefix(f"{self.service}/")
+
+    def _find_stopped(self, job_ids: set[str]) -> dict[tuple[str | None, str], str]:
+        """Return `cancelled` or `failed` for each of these tasks that a dead letter keeps from running."""
+        t = self.store.dead_letters.table
+        scope = self.scope.narrowed(Permission.view_payload)
+        query = select(t.c.id).where(t.c.service == self.service, t.c.job_id.in_(job_ids), t.c.status != "replayed")
+        with scope.begin() as session:
+            letters = scope.visible_by_id(session, session.scalars(query.limit(MAX_RUNS)).all()).values()
+        return {
+            (each.job_id, each.task): "cancelled" if each.reason == Reason.revoked else "failed" for each in letters
+        }
+
     def _build_empty(self, job_id: str, task: str) -> JobLife:
         spec = self.harness.jobs().get(task)
         consumer = spec.consumer if spec else tracked_consumer(self.service, task)
@@ -185,13 +225,24 @@ class TaskLookup(Collaborator):
         if life.state is HistoryState.recorded and task:
             state = HistoryState.held if task.worker else HistoryState.queued
             life = replace(life, state=state, since=task.since or task.seen_at)
-        elif life.state is HistoryState.recorded:
+        elif life.state is HistoryState.recorded and runs:
             life = replace(life, since=runs[0].finished_at)
+        elif life.state is HistoryState.recorded:
+            life = replace(life, state=HistoryState.terminated, since=(life.steps[-1].at if life.steps else life.since))
         life = replace(life, runs=runs, unfinished=task)
         life = replace(life, status=_get_status(life))
+        life = replace(life, notes=[*life.notes, *self._describe_pauses(life)])
         if is_plain and life.status == "completed" and self._hides_failures(life.task):
             life = replace(life, notes=[*life.notes, CATCHES_ERRORS])
         return life
+
+    def _describe_pauses(self, life: JobLife) -> list[str]:
+        """Name the pauses that hold a task which has not started, unless its row already does."""
+        known = life.waits or (life.unfinished and asdict(life.unfinished))
+        if not known or known.get("paused") or life.status not in STATES:
+            return []
+        own = [pause for pause in Pausing(self.scope).find() if pause.holds({"ordering_key": None} | known)]
+        return [f"The {pause}." for pause in own]
 
     def _hides_failures(self, task: str) -> bool:
         """Return whether a task has been observed to return after an error, and that leaves no dead letter."""
@@ -201,6 +252,11 @@ class TaskLookup(Collaborator):
             profile = (capabilities.has(session, table, "SELECT") and session.scalar(query)) or {}
         has_caught = profile.get("logged_errors") or profile.get("swallowed_errors")
         return bool(has_caught) and not matches(task, self.harness.settings.track_swallowed)
+
+
+def _is_rejected(run: RunRecord) -> bool:
+    """Return whether a record is that of a message which reused a job's ID with other arguments, and never ran."""
+    return run.error_type == "Conflict" and run.started_at is None
 
 
 def _sort_by_relevance(lives: list[JobLife], job_consumers: set[str]) -> list[JobLife]:

@@ -34,6 +34,11 @@ class Pausing(Collaborator):
             or self.scope.may(Permission.view, each.name if each.what is What.tenant else each.tenant)
         ]
 
+    def describe_paused_queues(self) -> str:
+        """Name the queues that no worker consumes because they are paused, or return an empty string."""
+        names = [pause.name for pause in self.find() if pause.what is What.queue]
+        return f"No worker consumes a paused queue: {', '.join(names)}." if names else ""
+
     @requiring_audit()
     def pause(
         self,

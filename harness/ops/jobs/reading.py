@@ -19,8 +19,9 @@ from harness.ops.access.masking import Masker, get_signature, has_error_text, ma
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
 from harness.ops.jobs.running import RunningJob, RunningJobs
+from harness.ops.jobs.search import Matches, WaitingSearch
 from harness.ops.jobs.status import find_statuses
-from harness.ops.jobs.timeline import HistoryState, JobHistory, Step, explain_waits, histories, waiting
+from harness.ops.jobs.timeline import STEERING, HistoryState, JobHistory, Step, explain_waits, histories, waiting
 from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.records import JobLife, Row
 from harness.schema.tables import PageCursor
@@ -41,7 +42,10 @@ _PRIVATE_FIELDS = (
     "lease",
 )
 PRESUMED_LOST = "It was presumed lost for a while, because its worker had stopped reporting."
+#: Maximum number of operators' actions in a job's timeline.
+MAX_STEERING = 20
 _MAY_RUN = (HistoryState.sent, HistoryState.claimed, HistoryState.running, HistoryState.cancelled)
+_OF_KEY = "other jobs of its key"
 _PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
 
 
@@ -102,10 +106,21 @@ class JobReader(Collaborator):
         return results if reveal else {consumer: mask_by_name(result) for consumer, result in results.items()}
 
     def conflicts(self, job_id: str) -> list[tuple[int, str]]:
-        """Return the ID and status of each dead letter of a message that reused this job ID."""
-        self.scope.require_everything(Permission.view_payload)
+        """Return the ID and status of each visible dead letter of a message that reused this job ID."""
+        self.scope.require(Permission.view)
         with self.scope.begin() as session:
-            return self.store.dead_letters.search.find_conflicts(session, self.service, job_id)
+            found = self.store.dead_letters.search.find_conflicts(session, self.service, job_id)
+            visible = self.scope.visible_by_id(session, dict(found))
+        return [each for each in found if each[0] in visible]
+
+    def list_steering(self, job_id: str) -> list[dict[str, Any]]:
+        """Return the audit entries of the operators who have rescheduled or terminated a task, oldest first."""
+        self.scope.require(Permission.view)
+        if not self.scope.sees_all_levels:  # an entry has no level
+            return []
+        which: dict[str, Any] = {"job_id": job_id, "action": tuple(STEERING), "tenants": self.scope.tenants}
+        with self.scope.begin() as session:
+            return self.store.audit.find(session, self.service, limit=MAX_STEERING, **which)[::-1]
 
     def _load_job(
         self, session: Session, job_id: str, *, payload: bool, reveal: bool = False
@@ -149,8 +164,8 @@ class JobReader(Collaborator):
         letter = life.dead_letter and mask_dead_letter(self.harness, life.dead_letter)
         return replace(life, steps=steps, row=row, dead_letter=letter)
 
-    def search(self, words: str, *, limit: int = 50) -> tuple[list[Row], list[dict[str, Any]]]:
-        """Find dead letters by job ID prefix, argument value or `name=value`, and waiting jobs by ID prefix."""
+    def search(self, words: str, *, limit: int = 50) -> tuple[list[Row], list[dict[str, Any]], str]:
+        """Find dead letters and waiting jobs by ID prefix, argument value or `name=value`. Say what was left out."""
         name, equals, value = (part.strip() for part in words.partition("="))
         filters = [Filter(id_prefix=words)]
         if equals and name.isidentifier():
@@ -162,7 +177,11 @@ class JobReader(Collaborator):
             filters.append(Filter(any_argument=(tuple(sorted(names)), words)))
         pages = [DeadLetterReader(self.scope).find(which, limit=limit) for which in filters]
         rows = {row.id: row for page in pages for row in page.rows}
-        return [*rows.values()], self.find(JobFilter(id_prefix=words), limit=limit, payload=False)
+        waits = self.find(JobFilter(id_prefix=words), limit=limit)
+        row_ids, unseen = WaitingSearch(self.scope).find(words, limit) if len(waits) < limit else Matches([])
+        if others := {*row_ids} - {row["cursor"][1] for row in waits}:
+            waits += self.find(JobFilter(row_ids=tuple(others)), limit=limit - len(waits))
+        return [*rows.values()], waits, unseen
 
     def find(
         self, which: JobFilter, *, limit: int = 50, after: PageCursor | None = None, payload: bool = True
@@ -290,7 +309,7 @@ class JobReader(Collaborator):
             if not payload:
                 return masker.listing(shown) | {"arguments": None}
             return masker.listing(shown) | {"arguments": masker.arguments, "masked_arguments": masker.masked_arguments}
-        waits_for = row["waits_for"] and _PUBLIC_WAITS.get(row["kind"], "other jobs of its key")
+        waits_for = row["waits_for"] and _PUBLIC_WAITS.get(Wait.pause if row["paused"] else row["kind"], _OF_KEY)
         blocker = row["current"].blocker
         current = replace(row["current"], lease=None, blocker=blocker and Blocker(blocker.kind))
         return shown | dict.fromkeys(_PRIVATE_FIELDS) | {"waits_for": waits_for, "current": current}

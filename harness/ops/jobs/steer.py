@@ -13,7 +13,6 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from celery.schedules import crontab
-from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
 from harness.core.errors import ReasonMissing, Refused, TablesUnusable
@@ -25,6 +24,7 @@ from harness.jobs.enqueue import enqueue
 from harness.ops.alerts.missed import WatchedEntries
 from harness.ops.jobs.cancel import NotInInbox as NotInInbox
 from harness.ops.jobs.cancel import cancel_waiting
+from harness.ops.jobs.rescheduling import reschedule
 from harness.ops.jobs.schedule import describe, read_declared, read_stored
 from harness.runtime import Runtime, is_job
 from harness.schema.capabilities import GRANT_ADVICE
@@ -34,7 +34,6 @@ from harness.store.audit import Action
 from harness.store.heartbeats import BEAT, WATCH
 from harness.store.pauses import RATE, Pause, What, scoped_name
 from harness.store.waiting import JobFilter
-from harness.transaction.notify import hint_after_commit
 from harness.worker.queues import get_queue_names
 
 #: Maximum number of active pauses. Every worker keeps them in memory.
@@ -215,7 +214,7 @@ def run_now(
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
     which = JobFilter(job_ids=None if job_ids is None else read_strings(job_ids), task=task, tenants=tenants)
-    return reschedule(harness, which, None, actor, reason, then)
+    return _reschedule(harness, which, None, actor, reason, then)
 
 
 def resend(harness: Runtime, actor: str, *, queue: str | None = None) -> list[str]:
@@ -261,35 +260,23 @@ def postpone(
         until: A time, or seconds from now.
 
     Returns:
-        The IDs of the jobs changed. Published and running jobs are skipped.
+        The IDs of the jobs changed. Published and running jobs are skipped, and so are those that are due later.
 
     Raises:
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    return reschedule(
+    return _reschedule(
         harness, JobFilter(job_ids=read_strings(job_ids), task=task, tenants=tenants), until, actor, reason, then
     )
 
 
-def reschedule(
+def _reschedule(
     harness: Runtime, which: JobFilter, until: datetime | float | None, actor: str, reason: str | None, then: Then
 ) -> list[str]:
-    """Postpone the matching jobs, or make them due now if `until` is None. Return the IDs of those changed."""
-    service = harness.settings.service
-    store = harness.store
-    action = Action.run_now if until is None else Action.postponed
-    with harness.database.begin(action) as session:
-        rows = store.waiting.reschedule(session, service, which, 0.0 if until is None else until)
-        if rows:
-            details = {} if until is None else {"until": rows[0].available_at.isoformat()}
-            common = {"service": service, "actor": actor, "action": str(action), "reason": reason, "details": details}
-            entries = [common | {"consumer": row.consumer, "job_id": row.job_id, "tenant": row.tenant} for row in rows]
-            session.execute(insert(store.audit.table), entries)
-        done = [row.job_id for row in rows]
-        then(session, done)
-        if rows:
-            hint_after_commit(session, session.connection(), store.wake.channel, service)
-    return done
+    result = reschedule(harness, which, until, actor, reason, lambda session, done: then(session, done.changed))
+    if result.warning:
+        logging.getLogger("harness").warning("%s: %s", "run_now" if until is None else "postpone", result.warning)
+    return result.changed
 
 
 #: The documented name of `cancel_waiting`.

@@ -9,7 +9,10 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from sqlalchemy import func, select
+from sqlalchemy.orm import Session
 
+from harness.brokers.outbox import EVENT, UNROUTED
+from harness.brokers.postgresql import is_postgresql
 from harness.core.failure import Reason
 from harness.features.tracking.queries import TrackedTasks
 from harness.ops.access.identity import Permission
@@ -17,8 +20,9 @@ from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import requiring_audit
 from harness.ops.jobs import steer
 from harness.ops.jobs.steer import Scheduled, schedule
+from harness.runtime import Runtime
 from harness.schema.sequences import advance, read_sequences
-from harness.schema.tables import SLOT
+from harness.schema.tables import SLOT, outbox_service
 from harness.store.activity import Activity
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import Heartbeat
@@ -40,6 +44,14 @@ class Reordered(NamedTuple):
     ahead: int
     changed: int
     sequences: list[Any]
+
+
+def list_stored_queues(session: Session, harness: Runtime) -> set[str]:
+    """Return the queues for which tasks wait in PostgreSQL. With a broker, the outbox may serve other services."""
+    service = harness.settings.service
+    services = [service, outbox_service(service)] if is_postgresql(harness.app.conf) else [service]
+    routes = harness.store.waiting.list_queues(session, services)
+    return {route.queue for route in routes if route.task != EVENT} - {UNROUTED}
 
 
 class System(Collaborator):
@@ -70,11 +82,15 @@ class System(Collaborator):
         return workers
 
     def queues(self, extra: Iterable[str] = ()) -> list[QueueStats]:
-        """Return the depth and latency of the app's queues, and of those in `extra`."""
+        """Return the depth and latency of the app's queues, of those that waiting rows name, and of `extra`."""
         self.scope.require(Permission.view, Permission.platform)
-        return self.scope.cached(
-            lambda: measure_queues(self.harness, {*get_queue_names(self.harness), *extra}), "queues"
-        )
+
+        def measure() -> list[QueueStats]:
+            with self.scope.begin() as session:
+                stored = list_stored_queues(session, self.harness)
+            return measure_queues(self.harness, {*get_queue_names(self.harness), *stored, *extra})
+
+        return self.scope.cached(measure, "queues")
 
     def queue_states(self, workers: list[dict[str, Any]]) -> list[QueueState]:
         """Return the state of each queue that the app or one of `workers` knows."""

@@ -15,6 +15,7 @@ from harness.core.counts import Percentiles, RunCounts, read_percentiles
 from harness.core.errors import TablesUnusable, UsageError
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
+from harness.ops.jobs.system import list_stored_queues
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 from harness.store.activity import Activity
@@ -157,10 +158,10 @@ def _summarize(rows: Sequence[CountsRow], start: datetime, end: datetime) -> Fig
 
 
 def _list_queues(session: Session, harness: Runtime) -> set[str]:
-    """Return the queues that the app names or that a worker has recently consumed."""
+    """Return the queues that the app or a waiting row names, or that a worker has recently consumed."""
     activity = Activity(harness.settings.schema_name)
     consumed = activity.list_queues(session, harness.settings.service) if activity.exists(session) else []
-    return {*get_queue_names(harness), *consumed}
+    return {*get_queue_names(harness), *list_stored_queues(session, harness), *consumed}
 
 
 def sample_depths(harness: Runtime) -> None:

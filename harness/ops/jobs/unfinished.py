@@ -245,25 +245,24 @@ class UnfinishedTasks(Collaborator):
             if str(task.job_id).startswith(prefixes) or search.matches(task.arguments, str(task.job_id), task.task)
         ]
 
-    def explain_unseen(self) -> str:
-        """Say which unfinished tasks `list_all` leaves out, or return an empty string."""
+    def list_unseen(self) -> list[str]:
+        """Name the unfinished tasks that PostgreSQL does not hold and `list_all` leaves out."""
+        has_broker = not is_postgresql(self.harness.app.conf)
         if not self.scope.sees_everything:
-            return "Of unfinished tasks, only those that workers list were searched, and none in the broker."
+            return ["tasks that workers hold without listing them", *["the messages in the broker"] * has_broker]
         counts = self.count_held(with_silent=True).values()
         parts = [] if all(count.is_exact for count in counts) else ["what silent, older or same-named workers hold"]
         running = [report.get("unfinished", {}).get("running") for report in self._reports if report["age"] <= ALIVE]
         unlisted = sum(each["total"] - len(each["tasks"]) for each in running if each)
         if (unlisted := unlisted + sum(count.tasks for count in counts) - len(self.list_held())) > 0:
             parts.append(f"{pluralize(unlisted, 'task')} in workers")
-        for queue, tasks in self.sample_queues():
+        for queue, tasks in self.sample_queues() if has_broker else ():
             if queue.depth is None or queue.depth > len(tasks or ()):
                 unread = "the messages" if queue.depth is None else pluralize(queue.depth - len(tasks or ()), "message")
                 parts.append(f"{unread} in the queue {queue.name}")
-        if is_postgresql(self.harness.app.conf):
-            parts.append(f"scheduled tasks and retries beyond the next {SAMPLE_SIZE}")
         if not self.harness.settings.history:
-            parts.append("the arguments of unfinished tasks, which are reported only with the history")
-        return f"Not searched: {'; '.join(parts)}." if parts else ""
+            parts.append("the arguments of tasks that PostgreSQL does not hold, which need the history")
+        return parts
 
     def audit(self, tasks: Iterable[UnfinishedTask]) -> None:
         """Record that the arguments of these tasks were read."""

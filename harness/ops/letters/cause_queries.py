@@ -89,6 +89,7 @@ class Cause:
     Attributes:
         pending: Dead letters awaiting review, including `failed_again` and `surfaced` ones.
         blocks: The number of blocked ordering keys.
+        first_at: The time of the first failure since it was last closed.
         died_at: The time of the latest failure.
         newest: The ID of the newest dead letter.
         notes: `{"at", "by", "text"}` entries, oldest first.
@@ -360,7 +361,9 @@ _COUNT = f"""
         ) s
         ON CONFLICT (cause_id, tenant) DO UPDATE SET
             {", ".join(f"{name} = t.{name} + excluded.{name}" for name in CAUSE_COUNTS)},
-            first_at = least(t.first_at, excluded.first_at), died_at = greatest(t.died_at, excluded.died_at),
+            first_at = CASE WHEN t.pending + t.replaying > 0 THEN least(t.first_at, excluded.first_at)
+                ELSE coalesce(excluded.first_at, t.first_at) END,
+            died_at = greatest(t.died_at, excluded.died_at),
             succeeded_at = greatest(t.succeeded_at, excluded.succeeded_at),
             newest = coalesce(excluded.newest, t.newest),
             error_message = CASE WHEN excluded.newest IS NULL THEN t.error_message ELSE excluded.error_message END
@@ -407,7 +410,8 @@ _FIND = f"""
     ), counted AS (
         SELECT c.id, c.consumer, c.reason, c.fingerprint, c.muted_until > (SELECT now()) IS TRUE AS is_muted,
             {", ".join(f"sum(t.{name}::integer) AS {name}" for name in CAUSE_COUNTS)},
-            min(t.first_at) AS first_at, max(t.died_at) AS died_at, max(t.succeeded_at) AS succeeded_at
+            coalesce(min(t.first_at) FILTER (WHERE t.pending + t.replaying > 0), min(t.first_at)) AS first_at,
+            max(t.died_at) AS died_at, max(t.succeeded_at) AS succeeded_at
         FROM {{causes}} c JOIN {{tenants}} t ON t.cause_id = c.id
         WHERE c.service = :service AND {_IN_TENANTS.format(tenant="t.tenant")}
           AND (CAST(:ids AS bigint[]) IS NULL OR c.id = ANY(CAST(:ids AS bigint[])))

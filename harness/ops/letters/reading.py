@@ -130,7 +130,7 @@ class DeadLetterReader(Collaborator):
     def _audit_guess(self, session: Session, which: Filter, confirmed: list[tuple[str | None, int]]) -> None:
         if confirmed:
             self.scope.audit_list(session, "dead_letter_ids", confirmed, reveal=True)
-        elif names := _list_credentials(which):
+        elif (names := _list_credentials(which)) and self.scope.note_read(Action.revealed, *names):
             self.scope.audit_action(session, Action.revealed, None, searched=names)
 
     def _matches_masked(self, which: Filter, letter: Summary) -> bool:
@@ -208,6 +208,9 @@ class DeadLetterReader(Collaborator):
         readable = payload and self.scope.may(Permission.view_payload, letter.tenant)
         if not self.scope.may(Permission.audit, letter.tenant):
             trail = [each for each in trail if each["action"] not in (Action.viewed, Action.revealed)]
+        # The reason that an edit stores names the new job's ID.
+        edits = (f"replaced by a new job: {each['reason']}" for each in trail if each["action"] == Action.edited)
+        public_reason = next(edits, letter.discard_reason)
         row = self.to_row(summary, payload=payload)
         if reveal:
             row = replace(row, arguments=letter.payload, masked_arguments=[], error_message=letter.error_message)
@@ -227,7 +230,7 @@ class DeadLetterReader(Collaborator):
             letter.lineage,
             letter.reviewer,
             letter.reviewed_at,
-            letter.discard_reason,
+            letter.discard_reason if self.scope.may(Permission.view_payload, letter.tenant) else public_reason,
             letter.deliveries,
             letter.priority,
             letter.sequence,

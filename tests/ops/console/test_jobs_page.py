@@ -111,7 +111,10 @@ def test_stuck_outbox_message_is_listed_and_can_be_cancelled(console, client, pl
     assert (publishing.well, "no queue mail" in publishing.text) == (False, True)
 
     assert client.post(f"{API}/pauses", json={"what": "job", "name": "mail.send", "note": "x"}).status_code == 200
-    assert client.post(f"{API}/inbox/run-now", json={"job_id": "mail-2"}).json() == {"job_ids": ["mail-2"]}
+    assert client.post(f"{API}/inbox/run-now", json={"job_id": "mail-2"}).json() == {
+        "job_ids": ["mail-2"],
+        "warning": "It is still held by the pause of job mail.send.",
+    }
     assert client.post("/jobs?id=mail-1", data={"act": "cancel", "reason": "no such queue"}).status_code == 303
     assert (listed(client, ""), listed(client, "state=stuck")) == (["mail-2"], [])
     assert "publishing" not in [part.name for part in check_health(console.harness)]
@@ -219,7 +222,7 @@ def test_jobs_of_other_tenants_and_services_do_not_use_up_a_prefix_search(consol
         add(place, f"order-{number}", tenant="globex")
         add(place, f"order-acme-{number}", task="ship", tenant="acme")
     reader = console.reader(Permission.view, Permission.view_payload, tenants={"acme"})
-    assert [row["job_id"] for row in reader.jobs.search("order")[1]] == ["order-acme-0", "order-acme-1"]
+    assert [row["job_id"] for row in reader.jobs.search("order")[1]] == [f"order-acme-{number}" for number in range(3)]
 
 
 def test_capped_prefix_search_includes_the_exact_id(console, place, monkeypatch):
@@ -227,7 +230,8 @@ def test_capped_prefix_search_includes_the_exact_id(console, place, monkeypatch)
     for number in range(3):
         add(place, f"order-{number}")
     add(place, "order", task="ship")
-    assert [row["job_id"] for row in console.reader(*Permission).jobs.search("order")[1]] == ["order-0", "order"]
+    found = console.reader(*Permission).jobs.search("order", limit=2)[1]
+    assert [row["job_id"] for row in found] == ["order-0", "order"]
 
 
 def test_search_that_hidden_jobs_could_use_up_says_that_there_may_be_more(console, client, place):

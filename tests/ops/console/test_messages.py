@@ -206,7 +206,7 @@ def test_advice_names_the_field_that_changes_the_queue(console, place, page, for
     for shown in (read_page(client, path) for path in (page, "/causes/1", "/")):
         assert ("replay with the field “To queue”" in shown, "--to-queue" in shown) == (True, False)
     assert "replay with to_queue" in client.get("/api/v1/dead-letters/1").json()["advice"]["do"]
-    assert 'href="/dead-letters?cause=1" hx-boost="false">Replay to another queue' in client.get("/causes/1").text
+    assert 'href="/dead-letters?cause=1">Replay to another queue' in client.get("/causes/1").text
     assert 'name="to_queue"' in client.get(page).text
     form = form | {"to_queue": "new"}
     assert console.client(*EVERYTHING - {Permission.edit}).post(page, data=form).status_code == 403

@@ -30,13 +30,66 @@ function updateTimes() {
   for (const time of $$("time[data-now]")) time.textContent = clock();
 }
 
+// -- merging ----------------------------------------------------------------------------------------------------------
+
+// An update leaves these alone: a confirmation applies to what it showed, and no address leads to a rejection.
+const KEPT = ".confirm, [data-kept]";
+
+// Nodes with the same key stand for the same thing, so they keep their focus, input and selection.
+function keyOf(node) {
+  if (node.nodeType !== Node.ELEMENT_NODE) return node.nodeName;
+  let name = node.getAttribute("id") || node.getAttribute("href") || node.getAttribute("name") || node.ariaLabel || node.classList[0];
+  if (node.matches("option, button")) name = node.value;
+  else if (node.matches("tr:not([id])")) name = $("a", node)?.href;
+  else if (node.matches("form:not([id])")) name = $$("button, [type=hidden]:not([name=once])", node).map((each) => each.value);
+  return `${node.nodeName} ${name}`;
+}
+
+// Make `old` equal to `next`, changing as little as possible.
+function merge(old, next) {
+  if (old.nodeType !== Node.ELEMENT_NODE) {
+    if (old.nodeValue !== next.nodeValue) old.nodeValue = next.nodeValue;
+    return;
+  }
+  if (old.matches(KEPT) || old.isEqualNode(next)) return;
+  for (const name of new Set([...old.getAttributeNames(), ...next.getAttributeNames()])) {
+    const value = next.getAttribute(name);
+    // After an action that was not confirmed, its form keeps the token that makes a repeat safe.
+    if (old.name === "once" && $("#trouble[data-of-action]:not([hidden])")) continue;
+    if (name === "open" || value === old.getAttribute(name)) continue;
+    if (value === null) old.removeAttribute(name);
+    else old.setAttribute(name, value);
+  }
+  const unused = new Map();
+  for (const child of old.childNodes) unused.set(keyOf(child), [...(unused.get(keyOf(child)) ?? []), child]);
+  const pairs = [...next.childNodes].map((child) => [unused.get(keyOf(child))?.shift(), child]);
+  const left = [...unused.values()].flat();
+  for (const child of left) if (!child.matches?.(KEPT)) child.remove();
+  let place = old.firstChild;
+  for (const [mine, child] of pairs) {
+    while (left.includes(place)) place = place.nextSibling;
+    if (mine === place) place = place.nextSibling;
+    else old.insertBefore(mine ?? child, place);
+    if (mine) merge(mine, child);
+  }
+}
+
+function update(page) {
+  const kept = $$(KEPT), focused = document.activeElement;
+  merge($("#main"), $("#main", page));
+  for (const each of kept) if (!each.isConnected) $("h1").after(each);
+  if (focused !== document.activeElement) focused.focus({ preventScroll: true });
+}
+
 // -- live -------------------------------------------------------------------------------------------------------------
 
 const fresh = $("#fresh");
 const clock = () => new Date(Date.now() - skew).toLocaleTimeString("en-GB");
 // How far this machine's clock is ahead of the server's.
 const skew = fresh.dataset.now ? Date.now() - Date.parse(fresh.dataset.now) : 0;
-let stream = null, lastEventAt = 0, lost = null;
+// Milliseconds for which a pointer at rest still counts as aiming.
+const AIMING = 10000;
+let shownAt = clock(), aimedAt = 0, visits = 0, isVisiting = false;
 
 function showStatus(text, kind = "", more = "") {
   const time = document.createElement("span");
@@ -46,143 +99,143 @@ function showStatus(text, kind = "", more = "") {
   fresh.className = `fresh ${kind}`;
 }
 
-// Do not replace a part that has focus, open details or selected text.
-const HANDLES = "a, button, input, select, summary, textarea";
-const isHeld = (part) => part.contains(document.activeElement) && document.activeElement.matches(HANDLES)
-  || $("details[open]", part) !== null || (!getSelection().isCollapsed && part.contains(getSelection().anchorNode));
+// Return one of the console's pages, or throw an error that says what came instead.
+async function load(url, purpose, options = {}) {
+  const headers = { "X-Harness-Console": purpose };
+  const response = await fetch(url, { headers, ...options }).catch(() => null);
+  // A proxy's redirect to its own sign-in page looks like no answer.
+  if (!response) throw Object.assign(new Error("The console did not answer."), { signsIn: true });
+  const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  if ($("#fresh", page)) {
+    prepare(page);
+    return { page, response };
+  }
+  let text = `The server answered ${response.status} instead of the console.`;
+  if (response.status === 401) text = "Your session has ended.";
+  else if ($(".plain-page", page)) text = `${page.title}. ${$(".lead span", page).textContent}`;
+  throw Object.assign(new Error(text), { signsIn: response.ok || [401, 403].includes(response.status) });
+}
 
-// Rows added since the page was rendered.
-const unseen = new Set();
+function showTrouble(error, more, isOfAction = false) {
+  const trouble = $("#trouble");
+  $("span", trouble).textContent = `${error.message} ${more}`;
+  $("a", trouble).hidden = !error.signsIn;
+  trouble.hidden = false;
+  trouble.toggleAttribute("data-of-action", isOfAction);
+}
 
-function updateParts(parts, first) {
-  const newest = Math.max(0, ...$$('[id^="live-letter-"]').map((part) => Number(part.id.slice(12))));
-  for (const [name, html] of Object.entries(parts)) {
-    const part = document.getElementById(`live-${name}`);
-    const row = name.match(/^(state|letter)-(\d+)$/);
-    if (!part) {
-      // Older dead letters move onto the page when others are closed, and are not new.
-      if (row && (row[1] === "state" || Number(row[2]) > newest)) unseen.add(row[2]);
-    } else if (!isHeld(part)) {
-      const made = document.createElement("template");
-      made.innerHTML = html;
-      if (made.content.textContent.trim() === part.textContent.trim() && !$("svg", made.content)) continue;
-      part.replaceChildren(made.content);
-      if ($(".acts", part)) htmx.process(part);
-      if (!first && !$("svg", part)) {
-        part.classList.remove("changed");
-        void part.offsetWidth;
-        part.classList.add("changed");
+// Finish showing a page whose main part is in place.
+function settle(page) {
+  document.title = page.title;
+  merge($(".top nav"), $(".top nav", page));
+  updateSelection();
+  shownAt = clock();
+  if ($("#main").dataset.liveFrom) showStatus("Live", "", `, ${shownAt}`);
+  else showStatus(`As of ${shownAt}`);
+}
+
+// Return why the page must not change now: that would move a row or a button that the user is after.
+function findHold(page) {
+  const targets = (where) => $$("#main :is(tr, a, button)", where).filter((each) => !each.closest(KEPT)).map(keyOf).join();
+  if (targets(page) === targets(document)) return null;
+  if ($("td input:checked")) return "rows are selected";
+  return Date.now() - aimedAt < AIMING ? "you point at it" : null;
+}
+
+async function refresh() {
+  const address = $("#main").dataset.liveFrom, started = Date.now(), visit = visits;
+  const isOutdated = () => isVisiting || visit !== visits;
+  let wait = 1000;
+  if (address && !document.hidden && !isVisiting) {
+    const mayReport = () => !isOutdated() && !$("#trouble[data-of-action]:not([hidden])");
+    try {
+      const { page } = await load(address, "refresh", { signal: AbortSignal.timeout(15000) });
+      // A slow page asks less often, which bounds its load on the database.
+      wait = Math.min(Math.max(wait, 5 * (Date.now() - started)), 15000);
+      if (mayReport()) $("#trouble").hidden = true;
+      const hold = findHold(page);
+      if (hold && !isOutdated()) showStatus("Paused", "amber", ` while ${hold}`);
+      else if (!isOutdated()) {
+        update(page);
+        settle(page);
       }
+    } catch (error) {
+      if (mayReport()) showTrouble(error, "This page is no longer updated.");
+      showStatus(`Not live since ${shownAt}`, "amber");
+      wait = 3000;
     }
   }
-  const newer = $("#newer");
-  if (newer && unseen.size) {
-    newer.innerHTML = `<a href="">${unseen.size} newer</a>`;
-    newer.hidden = false;
+  setTimeout(refresh, wait);
+}
+
+for (const type of ["pointermove", "pointerdown"]) {
+  document.addEventListener(type, (event) => (aimedAt = event.target.closest?.("#main :is(tr, a, button)") ? Date.now() : 0));
+}
+document.documentElement.addEventListener("pointerleave", () => (aimedAt = 0));
+if ($("#main").dataset.liveFrom) showStatus("Live", "", `, ${shownAt}`);
+setTimeout(refresh, 1000);
+setInterval(updateTimes, 1000);
+
+// -- confirmations and actions ----------------------------------------------------------------------------------------
+
+// Show another page in place of this one. If that fails, this one stays as it is, with its input.
+async function visit(url, options = {}) {
+  if (isVisiting) return;
+  isVisiting = true;
+  try {
+    const { page, response } = await load(url, "visit", options);
+    const closed = $(".confirm")?.dataset.asked.replace("review", "change");
+    const opened = new Set($$("details[open] > summary").map((each) => each.textContent));
+    $("#main").replaceWith($("#main", page));
+    for (const each of $$("details > summary")) each.parentNode.open ||= opened.has(each.textContent);
+    $("#trouble").hidden = true;
+    if (!options.method || response.redirected) history.replaceState(null, "", response.url);
+    aimedAt = 0;
+    settle(page);
+    const target = $(".confirm [autofocus]") ?? (options.method ? null : $(`#ask-${closed}`)) ?? $("#told");
+    target?.focus();
+    if (options.method) $("#told")?.scrollIntoView({ block: "nearest" });
+  } catch (error) {
+    showTrouble(error, options.method ? "The action was not confirmed. Your input is kept, and it is safe to send it again." : "", true);
+  } finally {
+    visits += 1;
+    isVisiting = false;
   }
 }
 
-function listen() {
-  const address = $("#main").dataset.liveFrom;
-  if (stream || document.hidden || !address) return;
-  let first = true;
-  stream = new EventSource(address);
-  stream.addEventListener("parts", (event) => {
-    lastEventAt = Date.now();
-    lost = null;
-    updateParts(JSON.parse(event.data), first);
-    first = false;
-    showStatus("Live", "", `, ${clock()}`);
-  });
-  stream.addEventListener("unavailable", () => {
-    lastEventAt = Date.now();
-    showStatus("Database unavailable", "red");
-  });
-  stream.onerror = () => {
-    // EventSource reconnects automatically, except after an error response.
-    if (stream && stream.readyState === EventSource.CLOSED) {
-      disconnect();
-      setTimeout(listen, 5000);
-    }
-  };
-}
-
-function disconnect() {
-  if (stream) stream.close();
-  stream = null;
-}
-
-lastEventAt = Date.now();
-listen();
-document.addEventListener("visibilitychange", () => (document.hidden ? disconnect() : listen()));
-addEventListener("pagehide", disconnect);
-addEventListener("pageshow", listen);
-setInterval(() => {
-  updateTimes();
-  if ($("#main").dataset.liveFrom && !document.hidden && Date.now() - lastEventAt > 10000) {
-    lost = lost || new Date(lastEventAt - skew).toLocaleTimeString("en-GB");
-    showStatus(`Not live since ${lost}`, "amber");
-  }
-}, 1000);
-
-// -- confirmations ------- --------------------------------------------------------------------------------------------
-
-let asked = null;
-
-document.addEventListener("htmx:beforeRequest", (event) => {
-  const from = event.detail.elt;
-  const button = event.detail.requestConfig.triggeringEvent?.submitter;
-  if (button) {
-    button.setAttribute("aria-busy", "true");
-    button.disabled = true;
-    button.textContent = `${button.textContent.trim()}…`;
-  }
-  const open = $(".confirm.open");
-  asked = open && from.matches("[data-close]") ? open.dataset.asked.replace("review", "change") : null;
+document.addEventListener("submit", async (event) => {
+  const form = event.target, button = event.submitter;
+  if (!form.matches("#main form[method=post]:not([data-navigates])")) return;
+  event.preventDefault();
+  const body = new URLSearchParams(new FormData(form, button));
+  button.setAttribute("aria-busy", "true");
+  await visit(form.getAttribute("action"), { method: "POST", body });
+  button.removeAttribute("aria-busy");
 });
 
-// The request failed, so enable the button again.
-document.addEventListener("htmx:sendError", () => {
-  for (const button of $$("[aria-busy]")) {
-    button.removeAttribute("aria-busy");
-    button.disabled = false;
-  }
-  showStatus("No response from the console. Try again", "red");
-});
-
-document.addEventListener("htmx:afterSettle", () => {
-  const notice = $("#told"), field = $(".confirm.open [autofocus]");
-  if (field) field.focus();
-  else if (asked) $(`#ask-${asked}`)?.focus();
-  else if (notice) {
-    notice.focus({ preventScroll: true });
-    notice.scrollIntoView({ block: "nearest" });
-  }
-  asked = null;
-  prepare();
-  unseen.clear();
-  // The URL may have changed, so reconnect the stream.
-  disconnect();
-  listen();
+document.addEventListener("click", (event) => {
+  const link = event.target.closest("a[id^=ask-], a[data-close]");
+  if (!link || event.ctrlKey || event.metaKey || event.shiftKey) return;
+  event.preventDefault();
+  visit(link.href);
 });
 
 // -- rows -------------------------------------------------------------------------------------------------------------
 
-function updateSelection() {
-  const chosen = $$('td input[type="checkbox"]:checked').length;
-  for (const button of $$("[data-many]")) {
+function updateSelection(page = document) {
+  const chosen = $$('td input[type="checkbox"]:checked', page).length;
+  for (const button of $$("[data-many]", page)) {
     button.textContent = `${button.dataset.many} ${chosen || ""}`.trim() + ("asks" in button.dataset ? "…" : button.dataset.suffix ?? "");
     button.disabled = !chosen;
   }
-  const notice = $("[data-chosen]");
+  const notice = $("[data-chosen]", page);
   if (notice) notice.textContent = chosen ? `${chosen} selected` : "None selected";
 }
 
-function prepare() {
-  const all = $("[data-all]");
+function prepare(page) {
+  const all = $("[data-all]", page);
   if (all) all.hidden = false;
-  for (const form of $$("[data-filters]")) form.classList.add("auto-submit");
-  updateSelection();
+  for (const form of $$("[data-filters]", page)) form.classList.add("auto-submit");
 }
 
 document.addEventListener("change", (event) => {
@@ -246,4 +299,5 @@ document.addEventListener("keydown", (event) => {
   event.preventDefault();
 });
 
-prepare();
+prepare(document);
+updateSelection();

@@ -94,7 +94,7 @@ def test_axe_reports_no_violations(
     found, titles = {}, set()
     for name, path in pages_of(console).items():
         # Update the page in place, as a button does. A new document would recompile axe and take twice as long.
-        page.evaluate("(url) => htmx.ajax('GET', url, {target: '#main', select: '#main', swap: 'outerHTML'})", path)
+        page.evaluate("(url) => visit(url)", path)
         expect(page.locator("h1")).to_have_count(1)
         if name in ROWS:
             expect(page.locator("tbody")).to_contain_text(ROWS[name])
@@ -168,21 +168,6 @@ def test_pages_work_without_javascript(console: Console, browser: Browser) -> No
         expect(page.locator("#told")).to_contain_text("discarded")
     finally:
         context.close()
-
-
-def test_live_updates_do_not_move_rows(console: Console, browser: Browser) -> None:
-    page = browser.open(console.link(), width=WIDE, height=900)
-    page.goto(f"{console.url}/dead-letters")
-    expect(page.locator("#fresh")).to_contain_text("Live")
-    first = page.locator("tbody th a").first
-    before = first.inner_text()
-    console.night.place.dead("late-1", task="billing.late")
-    expect(page.locator("#newer")).to_have_text("1 newer")
-    console.night.place.dead("late-2", task="billing.late")
-    expect(page.locator("#newer")).to_have_text("2 newer")
-    expect(first).to_have_text(before)
-    page.get_by_role("link", name="2 newer").click()
-    expect(first).to_have_text("late-2")
 
 
 def press(page, key: str) -> None:

@@ -41,7 +41,7 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     expect(notice).to_contain_text("Replaying 10: 0 succeeded, 10 to go")
     assert night.work() == 10
     expect(notice).to_contain_text("Replayed 10: 10 succeeded.")
-    expect(page.locator("#live-answers")).to_contain_text("Another 10 have been resolved.")
+    expect(page.locator(".answers")).to_contain_text("Another 10 have been resolved.")
     expect(page.get_by_role("button", name="Stop")).to_be_hidden()
     night.hour_later()
     expect(lead).to_contain_text("Probe worked")
@@ -167,6 +167,7 @@ def test_second_replay_names_first_operator(console: Console, browser: Browser) 
     [letter] = console.night.letters["import"]
     ann, kim = (browser.open(console.link(name)) for name in ("Ann", "Kim"))
     for page in (ann, kim):
+        page.add_init_script("window.setTimeout = () => {}")  # an update would take Ann's button away
         page.goto(f"{console.url}/dead-letters/{letter}")
     act(kim, "Replay")
     expect(kim.locator("#told")).to_contain_text("Replayed.")

@@ -136,7 +136,7 @@ def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path,
 
         # What fills this queue?
         ann.follow()
-        ann.open(page.locator("#live-queues tr", has_text="images").get_by_role("link", name="What fills it?"))
+        ann.open(page.locator("[aria-label^=Queues] tr", has_text="images").get_by_role("link", name="What fills it?"))
         ann.read(r"images 40 messages, the oldest for \d.* shop.resize 75.0%.* shop.thumbnail 25.0%")
         ann.look("queue")
         ann.search("order_id=6007")

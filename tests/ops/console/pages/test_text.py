@@ -32,7 +32,6 @@ from harness.ops.console.format import (
     value_text,
 )
 from harness.ops.console.letters import first_line
-from harness.ops.console.live import changed
 from harness.ops.console.summaries import (
     describe_job,
     get_cause_status,
@@ -225,6 +224,7 @@ ROW = Row(
     updated_at=NOW - timedelta(minutes=26),
     resolved_at=None,
     arguments=None,
+    masked_arguments=[],
 )
 
 
@@ -300,12 +300,6 @@ def test_job_state_descriptions() -> None:
 
 
 # -- live --------------------------------------------------------------------------------------------------------------
-
-
-def test_live_diff_ignores_relative_times() -> None:
-    before = {"last": '<time datetime="x" data-ago>2 s ago</time>', "open": "12"}
-    now = {"last": '<time datetime="x" data-ago>3 s ago</time>', "open": "13", "new": "1"}
-    assert changed(before, now) == {"open": "13", "new": "1"}
 
 
 def test_cache_shares_results_by_key(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from tests.rigs.browser import Browser
 
 def test_trends_lead_from_a_queue_to_a_task_and_show_values(console: Console, browser: Browser) -> None:
     page = browser.open(console.link(), width=1280, height=920)
-    page.locator("#live-queues").get_by_role("link", name="billing").click()
+    page.get_by_label("Queues and throughput").get_by_role("link", name="billing", exact=True).click()
     expect(page.locator("h1")).to_have_text("Queue billing")
     page.get_by_role("link", name="Last week").click()
     page.get_by_role("link", name="billing.credit_points").click()
