@@ -12,7 +12,8 @@ HOUR = "now() + interval '1 hour'"
 
 def add(place, job_id, *, delay=3600, failure=None, change="", **more):
     """Store a waiting job, and apply the SQL assignments in `change` to it."""
-    failures = [{"kind": failure, "error_type": "HTTPError", "message": "503 from the provider"}] if failure else []
+    error = {"attempt": 1, "error_type": "HTTPError", "message": "503 from the provider"}
+    failures = [{"kind": failure, **error}] if failure else []
     with place.database.begin() as session:
         attempts = int(failure == "transient")
         place.store.inbox.add(session, arrival(job_id, **more), delay=delay, failures=failures, attempts=attempts)

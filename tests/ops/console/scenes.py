@@ -7,6 +7,7 @@ import time
 from harness.db.direct import DirectSql
 from harness.features.status.queries import JobColumns, Statuses, StopRequest
 from harness.ops.jobs import steer
+from harness.relay.leasing import Dispatch
 from harness.store.activity import Activity
 from harness.store.fence import FenceState, Key
 from harness.store.holders import RUN, Holder
@@ -43,7 +44,7 @@ class Scene:
     def relay(self, error=None):
         """Publish the due rows or set them aside. With `error`, the broker refuses them."""
         with self.place.database.begin() as session:
-            rows = self.store.inbox.lease_due(session, SERVICE, limit=10, lease=300, longest=300)
+            rows = Dispatch(self.store.inbox).lease(session, SERVICE, limit=10, lease=300, longest=300)
             self.store.inbox.release(session, rows if error else [], delay=60, error=error)
         return self
 

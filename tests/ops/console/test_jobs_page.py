@@ -280,7 +280,7 @@ def test_select_box_escapes_its_options_and_marks_the_chosen_one(client):
 
 
 def test_capped_counts_say_so(client, place, monkeypatch):
-    for module in ("store.waiting", "console.waits"):
+    for module in ("store.waiting", "ops.console.waits"):
         monkeypatch.setattr(f"harness.{module}.MAX_COUNTED", 12)
     for number in range(13):
         add(place, f"j{number}", failure="transient")

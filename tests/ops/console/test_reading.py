@@ -34,15 +34,15 @@ def test_tenants_see_their_own_rows_and_only_the_platform_sees_the_rest(console:
         "platform": (console.reader(VIEW, PLATFORM, tenants={"A"}), {of_a, of_b, of_nobody}),
     }
     for name, (reader, seen) in every.items():
-        page = reader.dead_letters(Filter())
+        page = reader.letters.find(Filter())
         assert ({row.id for row in page.rows}, page.total) == (seen, len(seen)), name
         assert sum(cause.open for cause in CauseReader(reader).find()) == len(seen), name
         for letter_id in (of_a, of_b, of_nobody, foreign, 10**9):
             if letter_id in seen:
-                assert reader.dead_letter(letter_id).row.id == letter_id
+                assert reader.letters.get(letter_id).row.id == letter_id
             else:
                 with pytest.raises(NotFound, match="No such dead letter"):
-                    reader.dead_letter(letter_id)
+                    reader.letters.get(letter_id)
     looked = place.run("SELECT letter_id, count(*) FROM core.audit_log WHERE action = 'viewed' GROUP BY 1 ORDER BY 1")
     assert [tuple(row) for row in looked] == [(of_a, 4), (of_b, 3), (of_nobody, 1)]
 
@@ -57,18 +57,18 @@ def test_jobs_inbox_keys_and_audit_are_tenant_scoped(console: Console, place: Pl
         console.reader(*EVERYTHING - {PLATFORM}, tenants={"B"}),
     )
 
-    assert [life.job_id for life in mine.job("a")] == ["a"]
-    assert [row["letter_id"] for row in mine.blocked_keys()] == [letter]
-    mine.dead_letter(letter)
-    assert [row["action"] for row in mine.audit()] == ["viewed", "viewed"]  # the job, then the dead letter
-    assert mine.inbox() == []
+    assert [life.job_id for life in mine.jobs.get("a")] == ["a"]
+    assert [row["letter_id"] for row in mine.jobs.blocked_keys()] == [letter]
+    mine.letters.get(letter)
+    assert [row["action"] for row in mine.audit_log.find()] == ["viewed", "viewed"]  # the job, then the dead letter
+    assert mine.jobs.inbox() == []
 
-    assert [row["job_id"] for row in theirs.inbox()] == ["free"]
-    assert theirs.blocked_keys() == []
-    assert [row["details"] for row in theirs.audit()] == [{"job_ids": ["free"]}]
+    assert [row["job_id"] for row in theirs.jobs.inbox()] == ["free"]
+    assert theirs.jobs.blocked_keys() == []
+    assert [row["details"] for row in theirs.audit_log.find()] == [{"job_ids": ["free"]}]
     for reader, job_id in ((theirs, "a"), (mine, "free"), (mine, "never was")):
         with pytest.raises(NotFound, match="No such job"):
-            reader.job(job_id)
+            reader.jobs.get(job_id)
 
 
 def test_user_content_requires_view_payload(console: Console, place: Place) -> None:
@@ -82,21 +82,21 @@ def test_user_content_requires_view_payload(console: Console, place: Place) -> N
     place.run("UPDATE core.inbox SET tenant = 'A'")
     reader = console.reader(VIEW)
     for shown in (
-        reader.dead_letters(Filter()),
-        reader.dead_letter(letter),
+        reader.letters.find(Filter()),
+        reader.letters.get(letter),
         CauseReader(reader).find(),
-        reader.inbox(),
-        reader.blocked_keys(),
+        reader.jobs.inbox(),
+        reader.jobs.blocked_keys(),
     ):
         assert secret not in repr(shown)
     for which in (Filter(error="kim"), Filter(arguments=(("account", 7),))):
         with pytest.raises(Forbidden, match="view_payload"):
-            reader.dead_letters(which)
+            reader.letters.find(which)
     with pytest.raises(Forbidden, match="view_payload"):
-        reader.message(letter)
-    assert repr(console.reader(VIEW, PAYLOAD).dead_letter(letter)).count(secret) > 3
+        reader.letters.message(letter)
+    assert repr(console.reader(VIEW, PAYLOAD).letters.get(letter)).count(secret) > 3
     with pytest.raises(Forbidden, match="permission view"):
-        console.reader().dead_letters(Filter())
+        console.reader().letters.find(Filter())
 
 
 def test_pagination_is_bidirectional_with_bounded_total(
@@ -105,14 +105,14 @@ def test_pagination_is_bidirectional_with_bounded_total(
     monkeypatch.setattr(reading, "MAX_COUNT", 5)
     ids = [place.dead(f"j{n}", tenant="A") for n in range(5)]
     reader = console.reader(VIEW)
-    first = reader.dead_letters(Filter(), limit=2)
-    second = reader.dead_letters(Filter(), limit=2, before=first.older)
-    last = reader.dead_letters(Filter(), limit=2, before=second.older)
+    first = reader.letters.find(Filter(), limit=2)
+    second = reader.letters.find(Filter(), limit=2, before=first.older)
+    last = reader.letters.find(Filter(), limit=2, before=second.older)
     assert [[row.id for row in page.rows] for page in (first, second, last)] == [ids[:2:-1], ids[2:0:-1], ids[:1]]
     assert (first.newer, last.older, first.total, first.truncated) == (None, None, 5, False)
-    assert reader.dead_letters(Filter(), limit=2, after=last.newer).rows == second.rows
+    assert reader.letters.find(Filter(), limit=2, after=last.newer).rows == second.rows
     place.dead("one more", tenant="A")
-    assert (reader.dead_letters(Filter()).total, reader.dead_letters(Filter()).truncated) == (5, True)
+    assert (reader.letters.find(Filter()).total, reader.letters.find(Filter()).truncated) == (5, True)
 
 
 LEVELS = st.sampled_from([0, 1, 2, 3, 4, -1, None, "1", True, 1.0, "missing", "raises"])
@@ -161,18 +161,18 @@ def test_list_and_detail_agree_on_visibility(leveled: Console, place: Place, row
     for clearance in range(4):
         reader = leveled.reader(VIEW, AUDIT, clearance=clearance)
         expected = {letter for letter, level in needed.items() if level <= clearance}
-        page = reader.dead_letters(Filter())
+        page = reader.letters.find(Filter())
         assert {row.id for row in page.rows} == expected
         assert (page.total, page.truncated) == (len(expected), False)
         assert sum(cause.open for cause in CauseReader(reader).find()) == len(expected)
         for letter in needed:
             if letter in expected:
-                reader.dead_letter(letter)
+                reader.letters.get(letter)
             else:
                 with pytest.raises(NotFound):
-                    reader.dead_letter(letter)
+                    reader.letters.get(letter)
         # Entries of deleted dead letters come from earlier examples.
-        assert {row["letter_id"] for row in reader.audit(limit=1000)} & needed.keys() <= expected
+        assert {row["letter_id"] for row in reader.audit_log.find(limit=1000)} & needed.keys() <= expected
 
 
 def test_truncation_flag_is_exact(leveled: Console, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,10 +182,10 @@ def test_truncation_flag_is_exact(leveled: Console, place: Place, monkeypatch: p
     place_letters = [place.dead(f"j{n}", tenant="A") for n in range(5)]
     place.run("""UPDATE core.dead_letters SET payload = '{"args": [], "kwargs": {"account": 7, "level": 0}}'""")
     reader = leveled.reader(VIEW, clearance=1)
-    page = reader.dead_letters(Filter(), limit=3)
+    page = reader.letters.find(Filter(), limit=3)
     assert ([row.id for row in page.rows], page.total, page.truncated) == (place_letters[:1:-1], 5, False)
-    newer = reader.dead_letters(Filter(), limit=2, after=place_letters[0])
+    newer = reader.letters.find(Filter(), limit=2, after=place_letters[0])
     assert [row.id for row in newer.rows] == [place_letters[2], place_letters[1]]
     place.dead("secret", tenant="A")  # its message has no level
-    page = reader.dead_letters(Filter(), limit=50)
+    page = reader.letters.find(Filter(), limit=50)
     assert ([row.id for row in page.rows], page.total, page.truncated) == (place_letters[:0:-1], 4, True)

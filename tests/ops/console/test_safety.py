@@ -1,6 +1,7 @@
 """Actions change only what the operator has seen, and pages claim only what they have checked."""
 
 from datetime import UTC, datetime
+from operator import attrgetter
 
 import pytest
 
@@ -68,7 +69,7 @@ def test_bulk_confirmation_lists_distinct_errors(console, place):
     place.run("UPDATE core.dead_letters SET error_message = 'ledger ' || id || ' is locked'")
     place.run("UPDATE core.dead_letters SET error_message = 'safe to drop' WHERE id = 4")
     count_causes(place.database, place.store, SERVICE)
-    groups = console.reader(*Permission).distinct_errors([1, 2, 3, 4])
+    groups = console.reader(*Permission).letters.distinct_errors([1, 2, 3, 4])
     assert [(each.message, each.count) for each in groups] == [("ledger 3 is locked", 3), ("safe to drop", 1)]
     page = console.client(*Permission).get("/causes/1?do=discard").text
     assert all(
@@ -198,12 +199,17 @@ def test_overview_shows_pauses_and_queues_without_a_worker(console, monkeypatch)
 
 def test_service_wide_operations_require_platform_and_are_audited(console, place):
     operator = Identity("ops", frozenset(Permission) - {Permission.platform}, None)
-    calls = {"list_alerts": (), "mute_alerts": ((), "x", 60), "create_token": ("ci", ["view"], None)}
-    calls |= {"revoke_tokens": ([1],), "erase": ([], "x"), "matching_ids": (Filter(),), "audit_entry": (1,)}
+    calls = {"alerting.find": (), "alerting.mute": ((), "x", 60), "tokens.create": ("ci", ["view"], None)}
+    calls |= {
+        "tokens.revoke": ([1],),
+        "audit_log.erase": ([], "x"),
+        "letters.matching_ids": (Filter(),),
+        "audit_log.get": (1,),
+    }
     for name, arguments in calls.items():
         with pytest.raises(Forbidden):
-            getattr(Admin(console.harness, operator), name)(*arguments)
-        getattr(Admin(console.harness, Identity.superuser("root")), name)(*arguments)
+            attrgetter(name)(Admin(console.harness, operator))(*arguments)
+        attrgetter(name)(Admin(console.harness, Identity.superuser("root")))(*arguments)
     actions = place.one("SELECT array_agg(action ORDER BY id) FROM core.audit_log")
     assert actions == ["muted", "token_created", "token_revoked"]
 

@@ -23,12 +23,12 @@ def test_search_matches_a_full_scan(console, place, monkeypatch):
     reader = console.reader(Permission.view, Permission.view_payload, tenants={"acme"})
     for words in QUERIES:
         which, expected = Filter(error=words), [letter for letter, text in stored.items() if words.lower() in text]
-        pages = [reader.dead_letters(which, limit=2)]
+        pages = [reader.letters.find(which, limit=2)]
         while pages[-1].older:
-            pages.append(reader.dead_letters(which, limit=2, before=pages[-1].older))
+            pages.append(reader.letters.find(which, limit=2, before=pages[-1].older))
         assert [row.id for page in pages for row in page.rows] == expected[::-1], words
         assert pages[0].total == len(expected), words
-        assert [letter for letter, _ in reader.select_pending(which, 10)] == expected[:10], words
+        assert [letter for letter, _ in reader.letters.select_pending(which, 10)] == expected[:10], words
 
 
 def test_search_finds_an_old_error_that_is_not_the_latest_of_its_cause(console, place):

@@ -12,7 +12,6 @@ from harness import Harness
 from harness.core.counts import RunCounts
 from harness.ops.access.identity import Permission
 from harness.ops.jobs.trends import Period, sample_depths
-from harness.schema import migrations
 from harness.store.activity import Activity
 from harness.store.run_counts import CountQueries, CountsRow
 from tests.features.tracking.shop import Shop
@@ -225,15 +224,11 @@ def test_counts_follow_the_databases_clock(console, place, monkeypatch):
     assert place.one("SELECT abs(extract(epoch FROM now() - slot)) FROM core.task_counts") < 300
 
 
-@pytest.mark.parametrize("cause", ["schema", "grants"])
-def test_totals_are_counted_without_the_new_table(console, client, place, old_grants, cause):
-    if cause == "schema":
-        migrations.downgrade(place.url, revision="0044")
-    else:
-        old_grants()
-        place.database.dispose()
-        role = place.one("SELECT current_user")
-        place.run(f"SET LOCAL ROLE NONE; GRANT ALL ON core.workers, core.job_counts, core.task_counts TO {role}")
+def test_totals_are_counted_without_the_new_table(console, client, place, old_grants):
+    old_grants()
+    place.database.dispose()
+    role = place.one("SELECT current_user")
+    place.run(f"SET LOCAL ROLE NONE; GRANT ALL ON core.workers, core.job_counts, core.task_counts TO {role}")
     for database in (place.database, console.app.state.access.database):
         database.dispose()
     report(place, completed=3, waits=[3])

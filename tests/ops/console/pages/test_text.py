@@ -146,13 +146,19 @@ CAUSE = Cause(
 )
 
 
+def test_failures_count_as_jobs_until_one_has_been_replayed() -> None:
+    cause = replace(CAUSE, state=State.still_failing, failed_again=0, resolved=0)
+    assert plain(get_cause_status(cause, CLOCK, [0, 100, 61]).rest).startswith("At least 161 jobs failed")
+
+
 def test_cause_status_labels() -> None:
     said = {}
     for state in State:
         status = get_cause_status(replace(CAUSE, state=state, replaying=92), CLOCK, [0, 100, 61])
         said[str(state)] = f"{status.word} ({status.colour}): {plain(status.rest)}"
     assert said == {
-        "still_failing": "Still failing (red): At least 161 jobs failed in the last 10 minutes, the last one 2 s ago.",
+        "still_failing": "Still failing (red): It has 1,376 open jobs, and at least 161 failures in 10 minutes, "
+        "the last one 2 s ago.",
         "blocked": "Blocked (red): 2 keys are blocked by its dead letters.",
         "failed_again": "Failed again (red): 3 jobs failed again after a replay.",
         "in_doubt": "In doubt (amber): These jobs may have taken effect. They are not retried automatically.",
