@@ -10,7 +10,10 @@ from __future__ import annotations
 from typing import Any
 
 from celery.worker import state as worker_state
-from kombu.common import PREFETCH_COUNT_MAX, QoS
+from kombu.common import QoS
+
+#: The highest count that AMQP can express.
+MAX_COUNT = 0xFFFF
 
 
 class ResubscribingQoS(QoS):
@@ -30,7 +33,7 @@ class ResubscribingQoS(QoS):
         return super().increment_eventually(n)
 
     def set(self, pcount: int) -> int:
-        wanted = min(self.consumer.initial_prefetch_count + self.extra, PREFETCH_COUNT_MAX)
+        wanted = min(self.consumer.initial_prefetch_count + self.extra, MAX_COUNT)
         if wanted != self.subscribed or (self._is_clogged and self._has_room(wanted)):
             self._is_clogged = False
             self._resubscribe(wanted)

@@ -23,7 +23,7 @@ class ErrorSearch(Collaborator):
 
         A match in the masked part of an error is left out. With `reveal`, it is kept and audited.
         """
-        if not which.error:
+        if not (words := which.error):
             return which
         self.scope.require_everything(Permission.view_payload)
         ids: list[int] = []
@@ -33,7 +33,7 @@ class ErrorSearch(Collaborator):
             which = search_messages(self.scope, session, which)
             while found := self.scope.summaries(session, which, limit=BATCH, before=before):
                 for letter in found:
-                    if is_masked := self._is_masked(which.error, letter):
+                    if is_masked := self._is_masked(words, letter):
                         masked.append((letter.tenant, letter.id))
                     if reveal or not is_masked:
                         ids.append(letter.id)

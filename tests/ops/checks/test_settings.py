@@ -80,6 +80,10 @@ def test_unread_spelling_is_rejected_unless_the_setting_is_given(monkeypatch, na
     assert app(namespace, **{key: ["*"], right: ["*"]}).settings.track == ("*",)
 
 
+def test_database_url_may_be_none_beside_another_database() -> None:
+    assert app(None, harness_database_url=None, harness_database="django").settings.database == "django"
+
+
 def test_patterns_lose_the_spaces_of_a_split_string() -> None:
     made = app(None, harness_database_url=URL, harness_track=["shop.*", " billing.*", ""])
     assert made.settings.track == ("shop.*", "billing.*")
