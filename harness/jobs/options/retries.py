@@ -52,7 +52,7 @@ def _find_max_retries(job: Any) -> float | None:
 
     The value may come from the decorator, a base class or `task_annotations`. It is infinite for Celery's None.
     """
-    if job.max_retries is BY_POLICY or job.name in BUILTIN_JOBS or job.__module__.startswith("harness.ops."):
+    if job.max_retries is BY_POLICY or job.name in BUILTIN_JOBS:
         return None
     given, retries = job.harness_max_retries, job.max_retries
     may_call_retry = _is_bound(job if isinstance(job, type) else type(job)) or getattr(job, "autoretry_for", None)
