@@ -21,7 +21,9 @@ from celery import Celery, Task, canvas, current_app, current_task
 from celery.utils.functional import _regen
 
 from harness.brokers.postgresql import is_postgresql
+from harness.canvas.later_steps import GeneratedId, copy_canvas, has_later_steps_to_name, name_later_steps
 from harness.core.forks import PerProcess
+from harness.core.hints import read_signature
 from harness.core.ids import ordered_id
 from harness.core.job_ids import normalize_id, normalize_task_id
 from harness.core.marks import MarkedDict, MarkedList
@@ -50,6 +52,8 @@ def install(app: Celery) -> None:
 def _patch_celery() -> None:
     _patch(canvas._chain, "run", _run_chain)
     _patch(canvas._chain, "apply", _apply_chain)
+    _patch(canvas._chain, "prepare_steps", _prepare_steps)
+    _patch(canvas._chord, "run", _run_chord)
     _patch(Task, "add_to_chord", _add_to_chord)
     for cls in (canvas.Signature, canvas._basemap, canvas._chain, canvas.group, canvas._chord):
         for name, patch in (("apply_async", _send), ("apply", _send), ("freeze", _freeze)):
@@ -57,11 +61,11 @@ def _patch_celery() -> None:
                 _patch(cls, name, patch)
     _patch(canvas.group, "_apply_tasks", _apply_in_batches)
     uuid = canvas.uuid
-    canvas.uuid = lambda: _GeneratedId(uuid()) if _MARK_IDS.get() else uuid()
+    canvas.uuid = lambda: GeneratedId(uuid()) if _MARK_IDS.get() else uuid()
     with suppress(ImportError):  # kombu's YAML serializer is optional
         import yaml
 
-        yaml.SafeDumper.add_representer(_GeneratedId, yaml.representer.SafeRepresenter.represent_str)
+        yaml.SafeDumper.add_representer(GeneratedId, yaml.representer.SafeRepresenter.represent_str)
         yaml.SafeDumper.add_representer(MarkedDict, yaml.representer.SafeRepresenter.represent_dict)
         yaml.SafeDumper.add_representer(MarkedList, yaml.representer.SafeRepresenter.represent_list)
 
@@ -109,6 +113,27 @@ def _run_chain(run: Method, chain: Any, /, *args: Any, **kwargs: Any) -> Any:
     return run(_copy_chain(chain), *args, **kwargs)
 
 
+def _prepare_steps(prepare: Method, chain: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Derive the IDs of the later steps before Celery gives them random ones."""
+    app = _find_app(chain) or current_app
+    if not has_later_steps_to_name(app, list(chain.tasks)):
+        return prepare(chain, *args, **kwargs)
+    call = read_signature(prepare).bind(chain, *args, **kwargs)
+    if call.arguments.get("clone", True):  # otherwise the chain is being frozen, and keeps its IDs
+        call.arguments["tasks"] = copy_canvas(app, call.arguments["tasks"])
+    name_later_steps(app, call.arguments["tasks"], is_last_named=bool(call.arguments.get("last_task_id")))
+    return prepare(*call.args, **call.kwargs)
+
+
+def _run_chord(run: Method, chord: Any, /, header: Any, body: Any, *args: Any, **kwargs: Any) -> Any:
+    """Derive the IDs of a chord's body from those of its header."""
+    app = _find_app(chord) or current_app
+    if has_later_steps_to_name(app, [header, body]):
+        body = copy_canvas(app, body)
+        name_later_steps(app, [header, body], is_last_named=bool(kwargs.get("task_id")))
+    return run(chord, header, body, *args, **kwargs)
+
+
 def _apply_chain(apply: Method, chain: Any, /, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
     """Give an eager chain's ID to its last step only, as sending does. Celery gives it to every step."""
     copy = _copy_chain(chain)
@@ -150,7 +175,7 @@ def _freeze(freeze: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any
     """Freeze as usual, but give a job a time-ordered ID. `_patch` marks the IDs that Celery generates."""
     if _is_job(_find_app(signature) or current_app, signature.task):
         given = args[0] if args else kwargs.get("_id")
-        signature.options.setdefault("task_id", given if normalize_id(given) else _GeneratedId(ordered_id()))
+        signature.options.setdefault("task_id", given if normalize_id(given) else GeneratedId(ordered_id()))
         normalize_task_id(signature.options)
     return freeze(signature, *args, **kwargs)
 
@@ -205,18 +230,6 @@ def _ends_with_job(signature: Any) -> bool:
     return isinstance(signature, dict) and _is_job(_find_app(signature) or current_app, signature["task"])
 
 
-class _GeneratedId(str):
-    """A task ID that Celery generated in this process. It serializes as a plain string."""
-
-    sent = False
-
-    def __deepcopy__(self, _: Any) -> "_GeneratedId":
-        return self
-
-    def __reduce__(self) -> Any:
-        return str, (str(self),)
-
-
 def _options_with_generated_id(step: Any) -> Iterator[dict[str, Any]]:
     """Yield the options that hold a generated ID, from a signature and its members, body and links."""
     if isinstance(step, (list, tuple)):
@@ -225,7 +238,7 @@ def _options_with_generated_id(step: Any) -> Iterator[dict[str, Any]]:
     elif isinstance(step, dict):
         options = step.get("options") or {}
         parts = step["kwargs"] if step.get("subtask_type") else {}
-        if generated := isinstance(options.get("task_id"), _GeneratedId):
+        if generated := isinstance(options.get("task_id"), GeneratedId):
             yield options
         for inner in (*map(options.get, ("link", "link_error")), *map(parts.get, ("tasks", "header", "body"))):
             if generated or not isinstance(inner, _regen):  # leave a lazy group unevaluated

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from celery.canvas import Signature, _chain, _chord, group, maybe_signature
+from celery.canvas import Signature, _chain, _chord, group
 
 from harness.brokers.capture import Captured
 from harness.brokers.messages import ORDERING_KEY, TENANT, decode_arguments
+from harness.canvas.later_steps import copy_canvas
 from harness.core.errors import UsageError
 from harness.jobs.entry import EnqueueOptions, resolve_expiry
 from harness.jobs.sending import build_job_entry, build_outbox_entry, redirect
 from harness.runtime import Runtime, is_job
 from harness.store.enqueue import Entry
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def build_canvas_entries(
@@ -29,7 +27,7 @@ def build_canvas_entries(
     app = harness.app
     if app.conf.task_always_eager:
         raise UsageError("A chain, group or chord cannot be enqueued with task_always_eager, which would run it now.")
-    canvas = _copy(app, canvas)
+    canvas = copy_canvas(app, canvas)
     _apply_options(canvas, options)
     messages: list[Captured] = []
     with redirect(harness, messages.append):
@@ -79,17 +77,3 @@ def _tasks(canvas: Any, *, first_only: bool) -> Iterator[Signature]:
         parts = [*parts, canvas.body]
     for part in parts:
         yield from _tasks(part, first_only=first_only)
-
-
-def _copy(app: Celery, canvas: Any) -> Any:
-    """Copy a canvas recursively. Celery's `clone` shares a group's members with the original."""
-    if not isinstance(canvas, dict):
-        return [_copy(app, part) for part in canvas]
-    copy = maybe_signature(canvas, app=app).clone()
-    copy._app = app  # in a thread, a shared task's signature belongs to Celery's default app
-    copy._type = None
-    vars(copy).pop("app", None)
-    if isinstance(copy, _chain | _chord | group):
-        nested = {name: _copy(app, part) for name in ("tasks", "header", "body") if (part := copy.kwargs.get(name))}
-        copy.kwargs = {**copy.kwargs, **nested}
-    return copy
