@@ -177,11 +177,6 @@ def list_caveats(model: type[pydantic.BaseModel]) -> Iterator[str]:
             f"{model.__name__} is a SQLModel table, which pydantic does not validate, so the job also runs with "
             "invalid values. Pass the row's ID, or use a model without table=True."
         )
-    if private := ", ".join(model.__private_attributes__):
-        yield (
-            f"{model.__name__} has private attributes ({private}), which are not sent, so the handler gets their "
-            "initial values. Use a field for anything that the sender sets."
-        )
 
 
 def with_reusable_iterables(hint: Any) -> Any:

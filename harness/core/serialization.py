@@ -7,9 +7,10 @@ equal values identically, which the argument digest relies on.
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
+from enum import Enum
 from functools import lru_cache, partial
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
@@ -58,7 +59,12 @@ def write(adapter: Adapter, value: Any, *, exclude_defaults: bool = False) -> An
     return value if dump is None else dump.written
 
 
-def write_marked(adapter: Adapter, value: Any) -> Any:
+def write_exactly(adapter: Adapter, value: Any) -> Any:
+    """Like `write_marked`, for an argument: what `==` ignores must survive the round trip too."""
+    return write_marked(adapter, value, is_exact=_may_hide_differences(adapter))
+
+
+def write_marked(adapter: Adapter, value: Any, *, is_exact: bool = False) -> Any:
     """Like `write`, but attach the value's marks, and omit unset fields if the model would reject their defaults."""
     if marks.get_marks(value) or is_json(value):  # writing a value again would set all its fields
         return value
@@ -69,12 +75,16 @@ def write_marked(adapter: Adapter, value: Any) -> Any:
     if _passes_iterators(adapter) and _has_iterator(given):  # only the message's serializer may exhaust it
         return value
     if dump := _dump(adapter, given):
+        if is_exact and not _has_same_fields(given, dump.received):
+            return value
         found = _find_marks(value, given, dump) if _may_need_marks(adapter) else {}
         return marks.mark(dump.written, found or None)
     with suppress(Exception):  # the value may be impossible to copy
         if models.find_unset(given) and (
             dump := models.dump_reduced(given, partial(_dump, adapter, exclude_unset=True))
         ):
+            if is_exact and not _has_same_fields(given, dump.received):
+                return value
             # A dictionary that kombu can send keeps the form whose digest earlier releases store, unless a factory or
             # a validator has filled a default. Only the dump has that data, whether or not it counts for the digest.
             if _is_kombu_json(value) and not any(models.find_generated(value, given, dump.written)):
@@ -104,9 +114,8 @@ def _dump(adapter: Adapter, given: Any, **exclusions: bool) -> _Dump | None:
 
 
 def _read_back(adapter: Adapter, dumped: Any) -> Any:
-    """Return what a worker would read. An edit of the dump is no edit of the caller's value, so it needs no warning."""
-    with edits.sending(None) if edits.may_edit(adapter) else nullcontext():
-        return edits.validate(adapter, readable(adapter, dumped))
+    """Return what a worker would read."""
+    return edits.validate(adapter, readable(adapter, dumped))
 
 
 @lru_cache(_CACHED_ADAPTERS)
@@ -114,6 +123,23 @@ def _may_need_marks(adapter: Adapter) -> bool:
     """Return whether the hint has fields, a union, or a validator that could return anything, as `Attached` does."""
     kinds = ("model", "dataclass", "union", "function-plain")
     return any(any(find_schemas(adapter.core_schema, kind)) for kind in kinds)
+
+
+@lru_cache(_CACHED_ADAPTERS)
+def _may_hide_differences(adapter: Adapter) -> bool:
+    """Return whether the hint has a class whose instances `_is_same` may accept although they differ."""
+    classes = [found["cls"] for found in find_schemas(adapter.core_schema, "model")]
+    is_special = any(cls.__eq__ is not pydantic.BaseModel.__eq__ or cls.__private_attributes__ for cls in classes)
+    return is_special or any(find_schemas(adapter.core_schema, "dataclass"))
+
+
+@lru_cache(_CACHED_ADAPTERS)
+def may_change(adapter: Adapter) -> bool:
+    """Return whether the hint has a validator, a secret or a field that JSON leaves out."""
+    schema = adapter.core_schema
+    functions = (f"function-{mode}" for mode in ("before", "after", "wrap", "plain"))
+    has_excluded = any(field.get("serialization_exclude") for field in find_schemas(schema, "model-field"))
+    return has_excluded or _may_hide_differences(adapter) or any(any(find_schemas(schema, kind)) for kind in functions)
 
 
 @lru_cache(_CACHED_ADAPTERS)
@@ -232,6 +258,29 @@ def _is_same(one: Any, other: Any) -> bool:
         return one != one and other != other
     inside, others = ((getattr(x, "__dict__", None), getattr(x, "__pydantic_extra__", None)) for x in (one, other))
     return bool(inside[0]) and _is_same(inside, others)
+
+
+def is_unchanged(sent: Any, received: Any) -> bool:
+    """Return whether `received` is the same as `sent`, also in what their own `==` ignores."""
+    return _is_same(received, sent) and _has_same_fields(sent, received)
+
+
+def _has_same_fields(sent: Any, received: Any) -> bool:
+    """Compare every field and private attribute inside two values that `_is_same` has accepted."""
+    parts, others = _get_state(sent), _get_state(received)
+    if parts or others:
+        return parts.keys() == others.keys() and all(_has_same_fields(parts[key], others[key]) for key in parts)
+    # An object without a value, such as a lock or a client, belongs to its process.
+    kind: Any = type(sent)
+    is_local = type(received) is kind and kind.__eq__ is object.__eq__ and not isinstance(sent, Enum)
+    return is_local or _is_same(sent, received) or (sent == received) is True
+
+
+def _get_state(value: Any) -> dict[str, Any]:
+    if isinstance(value, pydantic.BaseModel):
+        fields = {name: vars(value).get(name) for name in type(value).model_fields}
+        return fields | (value.model_extra or {}) | (getattr(value, "__pydantic_private__", None) or {})
+    return models.get_parts(value)
 
 
 def _to_kombu_json(value: Any) -> Any:

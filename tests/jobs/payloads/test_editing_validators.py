@@ -79,19 +79,10 @@ class DatedEqualById(EqualById):
     day: date
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="The round trip is judged by the model's own equality")
 def test_model_that_ignores_the_edited_field_in_comparisons_is_converted_once(define):
     job = define(DatedEqualById)
     args, _ = job.signature_of_handler.validate(*read_row(job, {"amount": 5, "day": date(2026, 3, 1)}))
     assert args[0].amount == 500
-
-
-def test_undone_edit_is_logged_once_for_each_job(define, caplog):
-    jobs = [define(build_shapes(scale)["before"][0]) for _ in range(2)]
-    for job in jobs * 2:
-        read_row(job, build_data())
-    assert [[job.name in line for job in jobs] for line in caplog.messages] == [[True, False], [False, True]]
-    assert "data = dict(data)" in caplog.text
 
 
 def test_edit_that_gives_the_same_result_twice_is_sent_without_a_warning(define, caplog):

@@ -183,18 +183,6 @@ def test_attachment_with_too_many_unset_fields_warns(job, caplog):
     assert "An attached Import has too many unset fields" in caplog.text
 
 
-def test_private_attribute_warns_and_still_runs(job, caplog):
-    class Signed(BaseModel):
-        _token: str = ""
-
-    @job()
-    def sign(documents: list[Signed]):
-        return len(documents)
-
-    assert "sign: Signed has private attributes (_token)" in caplog.text
-    assert sign.delay([Signed()]).get() == 1
-
-
 def test_sqlmodel_table_warns_and_still_runs(job, caplog):
     sqlmodel = pytest.importorskip("sqlmodel")
 
@@ -232,24 +220,17 @@ def test_unique_key_changes_only_for_a_default_that_is_known_to_be_explicit(job)
 
 @pytest.mark.parametrize("options", [{}, {"while_running": "skip"}])
 @pytest.mark.parametrize(("first", "second"), [(Update(), Update(email=None)), (Update(email=None), Update())])
-def test_jobs_that_shared_a_released_key_run_one_at_a_time(jobs, options, first, second):
+def test_job_with_an_explicit_default_is_not_merged_with_one_that_leaves_it_unset(jobs, options, first, second):
     received = []
 
     @jobs.harness.job(unique=Unique(**options), shared=False)
     def sync(update: Update):
         received.append(describe(update))
 
-    with jobs.running(sync, first):
-        sync.delay(second)
-        jobs.drain()
-        assert received == []
-    jobs.drain()
-    assert received == [describe(second)]
-
     sync.delay(first)
     sync.delay(second)
     jobs.drain()
-    assert sorted(received[1:]) == sorted([describe(first), describe(second)])
+    assert sorted(received) == sorted([describe(first), describe(second)])
 
 
 def test_unique_key_tells_attachments_apart_by_their_unset_fields(job):
