@@ -53,10 +53,6 @@ def define(shop):
     def note_result(sender, result, **_):
         record(sender.request.id, result)
 
-    @shop.harness.job(name="poll", shared=False, bind=True)
-    def poll(self, n: int):
-        self.apply_async((n,), task_id=self.request.id)
-
     @shop.harness.job(name="supplied_twice", shared=False)
     @with_session
     def supplied_twice(n: int, db: Session): ...

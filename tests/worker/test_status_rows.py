@@ -78,11 +78,6 @@ def test_decorator_keeps_its_session_as_the_error_advises(shop):
     assert shop.notes(job_id) == ["7"]
 
 
-def test_job_that_sends_itself_under_its_own_id_warns(shop):
-    assert shop.wait_for_outcomes(shop.poll.delay(1).id, 2).count("completed") == 1
-    assert shop.worker.has_logged("poll sends itself under its own ID")
-
-
 @pytest.mark.xfail(strict=True, raises=AssertionError, reason="Celery stores STARTED before the fence is read")
 def test_message_of_a_dead_job_keeps_its_stored_exception_with_track_started(servers, tmp_path):
     with run(define, servers, tmp_path, result_backend=servers.redis_url(), task_track_started=True) as shop:

@@ -10,14 +10,12 @@ from harness.brokers.messages import TENANT
 from harness.core.errors import UsageError
 from harness.core.job_ids import normalize_task_id
 from harness.core.text import safe_repr
-from harness.jobs.options.option import warn_once
 from harness.jobs.options.values import printable
 
 _ENQUEUE_ONLY = {
-    "job_id": "The job is not deduplicated by that ID, so sending it twice runs it twice. Use task_id= here, as in "
-    'apply_async(args, task_id="order-1").',
+    "job_id": 'Use task_id= here, as in apply_async(args, task_id="order-1").',
     "delay": "Use countdown= here.",
-    "ordering_key": "Jobs sent directly to the broker are not ordered.",
+    "ordering_key": "Use harness.enqueue(session, job.s(…), ordering_key=…).",
 }
 
 
@@ -31,12 +29,12 @@ def apply_job_options(task: str, options: dict[str, Any]) -> dict[str, Any]:
     """Return `apply_async` options with `task_id` as text and `tenant` in its header. Celery ignores unknown ones.
 
     Raises:
-        UsageError: The tenant is invalid.
+        UsageError: The tenant is invalid, or an option belongs to `enqueue`.
     """
     normalize_task_id(options)
     for name, advice in _ENQUEUE_ONLY.items():
         if options.get(name) is not None:
-            warn_once(f"{task}: {name}= is ignored, because only harness.enqueue() supports it. {advice}")
+            raise UsageError(f"{task}: only harness.enqueue() supports {name}=. {advice}")
     if (tenant := options.get("tenant")) is None:
         return options
     try:

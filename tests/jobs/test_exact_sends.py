@@ -1,0 +1,208 @@
+"""A send does what it says, on a real worker, or is refused: its options, its later steps and its values."""
+
+import hashlib
+import secrets
+import threading
+from dataclasses import dataclass, field
+from datetime import date
+from uuid import UUID, uuid4
+
+import pytest
+from celery import chain, chord, group
+from kombu.exceptions import EncodeError
+from pydantic import BaseModel, PrivateAttr, SecretStr, field_validator, model_validator
+from sqlalchemy.orm import Session
+
+from harness import Attached, Job, UsageError
+from tests.rigs.apps.shop import load, note, run
+from tests.rigs.workers import until
+
+
+@dataclass
+class Login:
+    user: str
+    password: SecretStr = field(compare=False)
+
+
+@dataclass
+class Event:
+    kind: str
+    id: UUID = field(default_factory=uuid4, compare=False)
+
+
+class EqualById(BaseModel):
+    id: int
+    token: SecretStr
+
+    def __eq__(self, other):
+        return isinstance(other, EqualById) and self.id == other.id
+
+
+class Client(BaseModel):
+    name: str
+    _tenant: str = PrivateAttr("none")
+    _lock: object = PrivateAttr(default_factory=threading.Lock)
+
+
+class Signup(BaseModel):
+    password: str
+
+    @model_validator(mode="before")
+    @classmethod
+    def hash_password(cls, data):
+        salt = secrets.token_hex(4)
+        data["password"] = f"{salt}${hashlib.sha256((salt + data['password']).encode()).hexdigest()}"
+        return data
+
+
+class Price(BaseModel):
+    cents: int
+
+    @field_validator("cents")
+    @classmethod
+    def to_cents(cls, amount):
+        return amount * 100
+
+
+def define(shop):
+    job = shop.harness.job
+
+    @job(name="step", shared=False)
+    def step(session: Session, *_, label: str) -> int:
+        note(session, label, "ran")
+        return 1
+
+    @job(name="poll", shared=False, bind=True)
+    def poll(self, job: Job, next_id: str | None) -> None:
+        if next_id:
+            self.apply_async([None], task_id=next_id)
+
+    @job(name="log_in", shared=False)
+    def log_in(login: Login | EqualById) -> None: ...
+
+    @job(name="record", shared=False)
+    def record(session: Session, job: Job, event: Event, client: Client) -> None:
+        note(session, job.id, f"{event.id} {client._tenant}")
+
+    @job(name="sign_up", shared=False)
+    def sign_up(session: Session, job: Job, signup: Signup, day: date | None = None) -> None:
+        note(session, job.id, signup.password)
+
+    @job(name="quote", shared=False)
+    def quote(session: Session, job: Job, price: Attached[Price]) -> None:
+        note(session, job.id, price.read().cents)
+
+
+app = load(define)
+
+
+@pytest.fixture(scope="module")
+def shop(servers, tmp_path_factory):
+    with run(define, servers, tmp_path_factory.mktemp("sends"), result_backend=servers.redis_url()) as shop:
+        yield shop
+
+
+@pytest.mark.parametrize("option", [{"job_id": "a"}, {"delay": 5}, {"ordering_key": "a"}])
+@pytest.mark.parametrize("send", ["apply_async", "apply"])
+def test_option_of_enqueue_is_rejected(shop, option, send):
+    with pytest.raises(UsageError, match=rf"only harness.enqueue\(\) supports {next(iter(option))}="):
+        getattr(shop.step, send)(kwargs={"label": "unsent"}, **option)
+
+
+def test_job_that_sends_itself_under_its_own_id_is_a_dead_letter(shop):
+    shop.poll.apply_async(["poll-1"], task_id="poll-1", ignore_result=True)
+    assert shop.wait_for_outcomes("poll-1", 1) == ["dead"]
+    assert "under its own ID" in shop.state.letter("poll-1").error_message
+
+
+def test_job_that_sends_itself_under_a_new_id_runs_again(shop):
+    shop.poll.apply_async(["poll-3"], task_id="poll-2", ignore_result=True)
+    assert shop.wait_for_outcomes("poll-3", 1) == ["completed"]
+
+
+SHAPES = {
+    "chain": lambda first, step: chain(first(), step(), step()),
+    "nested": lambda first, step: chain(chain(step(is_counted=False), first()), chain(step(), step())),
+    "group inside": lambda first, step: chain(first(), group(step(), step()), step()),
+    "chord": lambda first, step: chord([first(), first()], step()),
+    "chord and more": lambda first, step: chain(group(first(), first()), step(), step()),
+    "chain in a group": lambda first, step: group(chain(first(), step()), chain(first(), step())),
+}
+
+
+def send_canvas(shop, shape, name, job_id):
+    """Send a canvas and wait for it. Return the labels of the steps that follow a job with an ID."""
+    labels, firsts = [], []
+
+    def step(is_counted=True):
+        labels.extend([f"{name} {len(labels)}"] if is_counted else [])
+        return shop.step.s(label=labels[-1] if is_counted else "other")
+
+    def first():
+        firsts.append(job_id and f"{job_id} {len(firsts)}")
+        return step(is_counted=False).set(**{"task_id": firsts[-1]} if job_id else {})
+
+    SHAPES[shape](first, step).apply_async().get(timeout=60)
+    return labels
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_steps_after_a_job_with_an_id_run_once(shop, shape):
+    name = uuid4().hex
+    for _ in range(2):
+        labels = send_canvas(shop, shape, name, job_id=name)
+    until(lambda: not shop.state.sql("SELECT FROM core.inbox"), 60)
+    send_canvas(shop, shape, "flush", job_id=None)  # the duplicates are ahead of it in the queue
+    assert [shop.notes(label) for label in labels] == [["ran"]] * len(labels)
+
+
+@pytest.mark.parametrize("job_ids", [(None, None), ("one", "other")], ids=["no ID", "another ID"])
+def test_steps_of_another_chain_run_again(shop, job_ids):
+    name = uuid4().hex
+    for job_id in job_ids:
+        labels = send_canvas(shop, "chain", name, job_id and f"{name} {job_id}")
+    assert [shop.notes(label) for label in labels] == [["ran", "ran"]] * 2
+
+
+def test_shared_step_gets_no_id_and_the_last_step_takes_that_of_the_chain(shop):
+    last = shop.step.s(label="shared")
+    for number in range(2):
+        first = shop.step.s(label="other").set(task_id=f"first {number}")
+        result = chain(first, last).apply_async(task_id=f"whole {number}")
+        assert (result.get(timeout=60), result.id, last.id) == (1, f"whole {number}", None)
+
+
+@pytest.mark.parametrize("login", [Login("ann", SecretStr("hunter2")), EqualById(id=1, token="hunter2")])
+def test_secret_that_equality_ignores_is_not_sent_as_asterisks(shop, login):
+    with pytest.raises(EncodeError, match="Secrets"):
+        shop.log_in.delay(login)
+
+
+def test_private_attribute_that_was_set_is_not_dropped(shop):
+    client = Client(name="a")
+    client._tenant = "acme"
+    with pytest.raises(EncodeError, match="private attributes"):
+        shop.record.delay(Event("paid"), client)
+
+
+def test_field_that_equality_ignores_and_untouched_private_attributes_arrive(shop):
+    job_id = shop.record.apply_async((event := Event("paid"), Client(name="a")), ignore_result=True).id
+    assert until(lambda: shop.notes(job_id), 60) == [f"{event.id} none"]
+
+
+@pytest.mark.parametrize("day", [None, date(2026, 3, 1)])
+def test_random_edit_is_applied_once(shop, day):
+    with shop.sessions.begin() as session:
+        shop.harness.enqueue(session, shop.sign_up.s({"password": "hunter2"}, day), job_id=(job_id := uuid4().hex))
+    salt, _, hashed = until(lambda: shop.notes(job_id), 60)[0].partition("$")
+    assert hashed == hashlib.sha256(f"{salt}hunter2".encode()).hexdigest()
+
+
+def test_conversion_inside_an_attachment_is_applied_once(shop):
+    job_id = shop.quote.apply_async([{"cents": 5}], ignore_result=True).id
+    assert until(lambda: shop.notes(job_id), 60) == ["500"]
+
+
+def test_attachment_that_would_be_converted_again_is_rejected(shop):
+    with pytest.raises(EncodeError):
+        shop.quote.delay(Price(cents=5))
