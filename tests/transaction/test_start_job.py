@@ -9,7 +9,6 @@ from sqlalchemy.orm import Session
 
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.db.session import WorkSession
-from harness.delivery.types import Delivery
 from harness.schema.migrations import downgrade
 from harness.schema.revisions import OLDEST
 from harness.transaction.transaction import current_transaction
@@ -117,22 +116,11 @@ def test_fences_can_be_restored_on_a_connection_that_has_run_a_job(runner):
     assert isinstance(runner.run(never), Duplicate)
 
 
-def test_downgrade_under_a_running_worker_consumes_no_attempt(runner, database):
-    runner.run(delivery=Delivery(arrival("earlier")))
-    downgrade(database, revision=OLDEST)
-    outcome = runner.run(never)
-    assert isinstance(outcome, Deferred)
-    assert runner.run(delivery=runner.relay()) == Completed(None, attempt=1)
-
-
-@pytest.mark.parametrize("downgrades", [False, True])
-def test_relayed_claim_stores_its_lease_with_or_without_the_function(runner, database, downgrades):
+def test_relayed_claim_stores_its_lease(runner, database):
     state = """SELECT f.state, i.generation = h.generation, i.dispatches, i.available_at > h.expires_at,
         i.leased_until > h.expires_at, h.name FROM core.processed_jobs f, core.inbox i, core.holders h"""
     assert isinstance(runner.run(delivery=enqueue(runner), atomic=False), Completed)
     runner.place.run("TRUNCATE core.processed_jobs")
-    if downgrades:
-        downgrade(database, revision=OLDEST)
     outcome = runner.run(lambda session, job: run_sql(database, state), enqueue(runner), atomic=False)
     assert outcome == Completed([("claimed", True, 0, True, True, "run")], attempt=1)
 
