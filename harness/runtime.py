@@ -47,7 +47,6 @@ if TYPE_CHECKING:
 
         is_job: ClassVar[bool]
         refusal: ClassVar[HarnessError | None]
-        _misspellings: ClassVar[list[str]]
         _options_in_use: ClassVar[tuple[Any, ...]]
 
         @property

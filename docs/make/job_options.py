@@ -52,13 +52,12 @@ MISTAKES = """\
 ## Misspelt options
 
 As in Celery, an unknown keyword becomes an attribute of the task. A keyword that resembles an option, or a value of the
-wrong type, raises `UsageError`. For `atomic`, `on_expired`, `status`, `unique` and `limits`, which may be your own
-attributes, it only logs a warning, and the job runs without the option.
+wrong type, raises `UsageError`. If it is your own attribute, rename it.
 
 | Example | When the job is defined |
 |---|---|
-| `locks="a"`, `validate="false"` | Raises `UsageError` |
-| `atomc=False`, `uniqe="{doc_id}"`, `atomic="false"` | Logs a warning |
+| `locks="a"`, `atomc=False`, `atomic="false"` | Raises `UsageError` |
+| `unique = True` on a base class that was written for plain tasks | Raises `UsageError`, because it could be either |
 | `retries=3`, `timeout=60` | Nothing. The [check](checks.md) `ignored-options` reports these two names |
 | `limit=5`, whose value would not suit `limits` | Nothing. It counts as your own attribute |
 """

@@ -19,7 +19,7 @@ from harness.jobs.activation import activate, note_job
 from harness.jobs.bases import inherit_app_task, overrides
 from harness.jobs.coroutines import support_coroutines
 from harness.jobs.first_bind import FirstBind
-from harness.jobs.handlers import check_handler, is_builtin_task
+from harness.jobs.handlers import check_handler, is_builtin_task, reject_async_hooks
 from harness.jobs.invocation import intercept_decorated, is_decorated
 from harness.jobs.options import check_options, read_options
 from harness.jobs.options.names import check_names
@@ -97,7 +97,8 @@ def _configure(cls: JobClass, base: JobClass, rebased: bool) -> None:
         check_options(cls, cls._signature_of_handler, values)
         return
     signature = _read_handler(cls, base, validate=values["validate"])
-    cls._misspellings = check_names(cls, base, options, signature)
+    reject_async_hooks(cls)
+    check_names(cls, base, options, signature)
     check_options(cls, signature, values)
     check_transaction_options(cls, signature, atomic=values["atomic"])
     if cls.effects == "external" and values["atomic"] and cls.Request == base.Request:

@@ -52,6 +52,16 @@ def check_handler(job: type[Task], function: Any, bound: bool) -> None:
         )
 
 
+def reject_async_hooks(job: type[Task]) -> None:
+    """Raise `UsageError` for a hook that is an `async def`, which Celery would call but never run."""
+    for name in ("before_start", "on_success", "on_retry", "on_failure", "after_return"):
+        if inspect.iscoroutinefunction(getattr(job, name)):
+            raise UsageError(
+                f"{job.name}: {name} is an async def, but Celery does not await hooks, so it would never run. Write "
+                "it with def, and call asyncio.run() in it if it has to await something."
+            )
+
+
 def _reject_task(function: Any) -> None:
     # `isinstance` would evaluate a proxy.
     function = function.__func__ if isinstance(function, staticmethod) else function

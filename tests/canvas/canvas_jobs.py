@@ -14,7 +14,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.engine import make_url
 from sqlalchemy.orm import Session
 
-from harness import Harness, Job, Permanent, Policy, backoff
+from harness import Harness, Job, Permanent, Policy, Unique, backoff
 
 INSERT = text("INSERT INTO ledger (job_id, task, note) VALUES (:id, :task, :note)")
 quick = Policy(stop=tenacity.stop_after_attempt(5), wait=backoff(base=0.05, cap=0.5), reason="tests do not wait")
@@ -53,7 +53,7 @@ def install(app: Celery, harness: Harness) -> None:
         session.execute(INSERT, {"id": job.id, "task": job.task, "note": _note(parts, job.correlation_id)})
         return sum(parts)
 
-    @harness.job(name="unique_step", unique="only")
+    @harness.job(name="unique_step", unique=Unique("only"))
     def unique_step(got: int) -> None: ...
 
     @harness.job(name="errback", policy=quick)

@@ -9,6 +9,6 @@ __all__ = ["app"]
 harness.source("letters", job=book, queue="letters")
 
 
-@harness.job(name="devapp.badly_gated", can_replay=lambda arguments: True)  # type: ignore[untyped-decorator]
-def badly_gated(session: Session) -> None:
-    """Every program that imports this job warns about its gate."""
+@harness.job(name="devapp.badly_delayed", retry_backoff=True)  # type: ignore[untyped-decorator]
+def badly_delayed(session: Session) -> None:
+    """Every program that imports this job warns about its delay."""

@@ -52,7 +52,7 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
 
         assert dev.output.index(" ready.") < dev.output.index("dev | console")
         assert not re.search(r"(beat|console) \||\[tasks\]|mingle", dev.output), "no banners"
-        assert dev.output.count("can_replay= will never replay") == 1
+        assert dev.output.count("the retries of an error ignore retry_backoff=True") == 1
 
         # Maintenance that has nothing to do is silent. The worker has one process, so it precedes the next job.
         for task in ("harness.replay", "harness.alert"):

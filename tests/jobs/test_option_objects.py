@@ -7,7 +7,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery, Task
 
-from harness import Harness, JobTask, UsageError
+from harness import Harness, JobTask, Limit, UsageError
 from harness.jobs.options.option import NewOption, no_fields
 from harness.options import OPTIONS
 
@@ -58,8 +58,7 @@ def test_slip_in_name_is_rejected(define, given, meant):
 
 def test_similar_names_of_the_application_are_accepted(define):
     class Locking(Task):
-        def before_start(self, *args):
-            return getattr(self, "locks", None)
+        locks = None
 
     for given in ({"clock": time.time}, {"block": "a"}, {"locks": {}}, {"locks": 3}, {"loc": "eu"}):
         assert define(**given).spec.lock is None
@@ -82,12 +81,19 @@ def test_lock_template_is_inherited_from_job_class(define):
     class PerAccount(JobTask):
         lock = "a:{a}"
 
-    class OwnLock(PerAccount):
+    class ReadsLock(PerAccount):
         def before_start(self, *args):
-            return self.lock
+            print(self.lock)
 
     assert define(base=PerAccount).spec.lock((7,), {}) == "a:7"
-    assert define(base=OwnLock).spec.lock is None
+    assert define(base=ReadsLock).spec.lock((7,), {}) == "a:7"
+
+
+@pytest.mark.parametrize(("parent", "key"), [(Task, "a:{a}"), (JobTask, "nightly")])
+def test_inherited_lock_that_may_be_an_attribute_is_rejected(define, parent, key):
+    with pytest.raises(UsageError, match="lock is a job option, and also an attribute of Base"):
+        define(base=type("Base", (parent,), {"lock": key}))
+    assert define(base=type("Base", (parent,), {"lock": object()})).spec.lock is None
 
 
 def test_new_name_is_an_option_in_decorator_and_on_job_class(read_new):
@@ -96,52 +102,51 @@ def test_new_name_is_an_option_in_decorator_and_on_job_class(read_new):
     assert read_new() is False
 
 
-def test_new_name_with_another_type_only_warns(read_new, caplog):
-    assert read_new(audited="monthly") is False
-    assert "audited='monthly' is treated as the application's attribute" in caplog.text
-
-
-def test_new_name_is_never_an_option_on_plain_class(read_new, caplog):
-    plain = type("Plain", (Task,), {"audited": True})
-    assert read_new(base=plain) is False
-    assert not caplog.text
-    assert read_new(base=plain, audited=True) is False
-    assert "It belongs to Plain" in caplog.text
-
-
-def test_new_name_that_the_handler_reads_stays_its_own(define, caplog):
-    """Taken for the option, this constant key would merge all imports into one."""
-    harness = define().harness
-
-    @harness.job(bind=True, shared=False, unique="email")
-    def import_users(task, file: str):
-        return task.unique
-
-    class ImportOrders(JobTask):
-        unique = "number"
-
-        def run(self, file: str):
-            return self.unique
-
-    for job in (import_users, harness.app.register_task(ImportOrders())):
-        assert job.spec.unique is None
-        assert f"unique={job.unique!r} is treated as the application's attribute" in caplog.text
-
-
-def test_new_name_that_a_job_class_reads_stays_its_own(read_new, caplog):
-    class Auditing(JobTask):
-        def before_start(self, *args):
-            return getattr(self, "audited", False)
-
-    assert read_new(base=Auditing, audited=True) is False
-    assert "It belongs to Auditing" in caplog.text
-
-
-def test_near_miss_of_new_name_only_warns(read_new, caplog):
-    assert read_new(audit=True) is False
-    assert "did you mean audited=" in caplog.text
-
-
 def test_option_does_not_share_a_transaction_unless_it_says_so(read_new):
     with pytest.raises(UsageError, match="audited= cannot be combined with together= or Batch"):
         read_new(audited=True, together=5)
+
+
+@pytest.mark.parametrize(
+    ("given", "problem"),
+    [
+        ({"atomic": "false"}, "atomic='false': it must be True or False"),
+        ({"status": "beta"}, "If it is your own attribute, rename it"),
+        ({"atomc": False}, "did you mean atomic="),
+        ({"uniqe": "{a}"}, "did you mean unique="),
+        ({"staus": True}, "did you mean status="),
+        ({"limit": Limit("mail", concurrency=1)}, "did you mean limits="),
+        ({"unique": "email"}, r"confirm it with unique=Unique\('email'\)"),
+        ({"base": type("Plain", (Task,), {"atomic": False})}, "also an attribute of Plain"),
+        ({"base": type("Plain", (Task,), {"status": "beta"}), "status": True}, "also an attribute of Plain"),
+        ({"can_replay": lambda arguments: True}, r"cannot be called with \(session, arguments\)"),
+    ],
+)
+def test_option_that_would_not_apply_is_rejected(define, given, problem):
+    with pytest.raises(UsageError, match=problem):
+        define(**given)
+
+
+@pytest.mark.parametrize(
+    "own", [{"status": "beta"}, {"status": lambda self: 1}, {"atomic": True}, {"limits": {"a": 1}}]
+)
+def test_attribute_of_a_plain_class_that_cannot_set_the_option_stays(define, own):
+    spec = define(base=type("Plain", (Task,), own)).spec
+    assert (spec.atomic, spec.status, spec.limits) == (True, False, ())
+
+
+def test_reading_an_option_does_not_turn_it_off(define):
+    @define().harness.job(bind=True, shared=False, unique="{file}")
+    def import_users(task, file: str):
+        print(task.unique)
+
+    assert import_users.spec.unique.key == "{file}"
+
+
+@pytest.mark.parametrize("hook", ["before_start", "on_success", "on_retry", "on_failure", "after_return"])
+def test_async_hook_is_rejected(define, hook):
+    async def never_awaited(*args): ...
+
+    with pytest.raises(UsageError, match=f"{hook} is an async def"):
+        define(base=type("Base", (JobTask,), {hook: never_awaited}))
+    assert define(base=type("Base", (JobTask,), {hook: lambda *args: None})).is_job

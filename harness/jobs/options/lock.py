@@ -5,11 +5,11 @@ from typing import Any
 from harness.core.errors import UsageError
 from harness.core.validation import Signature
 from harness.jobs.options.keys import EXPECTED, KeyFunction, build_key_function, is_key_of, list_parameters
-from harness.jobs.options.option import UNSET, Definition, Option, is_mentioned, is_plain_class
+from harness.jobs.options.option import UNSET, Definition, Option, is_plain_class
 
 
 class _Lock(Option):
-    """The `lock` option, which ignores an application's own attribute or method of that name."""
+    """The `lock` option, which ignores an application's own method or lock object of that name."""
 
     def declare(self, root: Any) -> None:
         pass
@@ -21,8 +21,14 @@ class _Lock(Option):
             return UNSET
         value = vars(owner)["lock"]
         if owner is not cls:
-            is_inherited = _has_fields(value) and not is_plain_class(owner) and not is_mentioned(cls, "lock")
-            return value if is_inherited else UNSET
+            if not isinstance(value, str) or not value:
+                return UNSET
+            if _has_fields(value) and not is_plain_class(owner):
+                return value
+            raise UsageError(
+                f"{job.name}: lock is a job option, and also an attribute of {owner.__name__}. Rename that attribute. "
+                "To use the option, pass lock= to the job's decorator."
+            )
         if isinstance(value, str):
             return value
         if vars(cls).get("_decorated") and (callable(value) or not hasattr(super(cls, cls), "lock")):

@@ -10,11 +10,11 @@ from celery import Task
 
 from harness.core.errors import UsageError
 from harness.core.validation import Signature
-from harness.jobs.options.option import NewOption, Option, is_mentioned, warn_once
+from harness.jobs.options.option import NewOption, Option
 
 #: Minimum similarity to an option for a name to count as a typo.
 CUTOFF = 0.85
-#: The same for a `NewOption`, where it causes only a warning.
+#: The same for a `NewOption`, if the value suits it.
 _NEW_CUTOFF = 0.75
 #: Decorator options that are not attributes of `Task`.
 _DECORATOR_OPTIONS = frozenset(
@@ -41,13 +41,8 @@ _NOT_TYPOS = frozenset(
 )
 
 
-def check_names(job: type[Task], root: type[Task], options: Sequence[Option], signature: Signature) -> list[str]:
-    """Raise `UsageError` for a likely misspelt option on `job` or its bases up to `root`, which is `JobTask`.
-
-    Returns:
-        The warnings that were logged instead, for names that resemble a `NewOption`.
-    """
-    warnings = []
+def check_names(job: type[Task], root: type[Task], options: Sequence[Option], signature: Signature) -> None:
+    """Raise `UsageError` for a likely misspelt option on `job` or its bases up to `root`, which is `JobTask`."""
     known = _list_attributes(root)  # type: ignore[arg-type]
     declared = {option.name for option in options}
     for name, value in _own_attributes(job, root):
@@ -63,11 +58,7 @@ def check_names(job: type[Task], root: type[Task], options: Sequence[Option], si
         elif close := difflib.get_close_matches(name, _alternatives(job, value, known), n=1, cutoff=CUTOFF):
             raise UsageError(_describe_typo(job, name, close[0]))
         elif meant := _find_by_value(job, name, value, options, signature):
-            if not isinstance(meant, NewOption):
-                raise UsageError(_describe_typo(job, name, meant.name))
-            warnings.append(_describe_typo(job, name, meant.name))
-            warn_once(warnings[-1])
-    return warnings
+            raise UsageError(_describe_typo(job, name, meant.name))
 
 
 def _describe_typo(job: type[Task], name: str, meant: str) -> str:
@@ -86,7 +77,7 @@ def _find_by_value(
             isinstance(option, NewOption) and difflib.SequenceMatcher(None, name, option.name).ratio() >= _NEW_CUTOFF
         )
         if is_close and option.resembles(value, signature):
-            is_own = sum(name in vars(owner) for owner in job.__mro__) > 1 or is_mentioned(job, name)
+            is_own = sum(name in vars(owner) for owner in job.__mro__) > 1
             return None if is_own or (inspect.isroutine(value) and not _is_in_decorator(job, name)) else option
     return None
 

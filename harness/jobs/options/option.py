@@ -1,13 +1,9 @@
 """`Option`, the declaration of one job option, and `Definition`, the job that it is checked against."""
 
-import dis
 import functools
-import inspect
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from itertools import pairwise
-from types import CodeType
 from typing import Any
 
 from celery import Task
@@ -122,10 +118,9 @@ class Option:
 
 
 class NewOption(Option):
-    """An option whose name an existing application may use for an attribute of its own.
+    """An option whose name an application may also use for an attribute of a class written for plain tasks.
 
-    It applies only where the value has the option's type, and never on a class written for plain tasks. `JobTask` has
-    no attribute for it, which could hide the application's: read it from the job's spec.
+    `JobTask` has no attribute for it, which would hide the application's: read it from the job's spec.
     """
 
     def declare(self, root: Any) -> None:
@@ -135,26 +130,35 @@ class NewOption(Option):
         return value is True or super().resembles(value, signature)  # True is the usual guess for any option
 
     def find(self, job: Any) -> Any:
+        """Return the job's value, or `UNSET`. Raises `UsageError` if it may be the application's own attribute."""
         cls = job if isinstance(job, type) else type(job)
         plain = {base for one in cls.__mro__ if is_plain_class(one) for base in one.__mro__}
         owners = [owner for owner in cls.__mro__ if self.name in vars(owner)]
-        if not owners or owners[0] in plain:
+        if not owners:
             return UNSET
-        value = get_declared(owners[0], self.name)
-        if not self.accepts(value) or (_is_method(owners[0], self.name) and not vars(owners[0]).get("_decorated")):
-            if vars(owners[0]).get("_decorated") and len(owners) == 1 and not is_mentioned(cls, self.name):
-                self._warn_ignored(cls, value, f"To use the job option, pass {self.expected}.")
+        owner = owners[0]
+        value = get_declared(owner, self.name)
+        if _is_method(owner, self.name) and not vars(owner).get("_decorated"):
             return UNSET
-        owner = next((one for one in owners if one in plain and not _is_method(one, self.name)), None)
-        owner = owner or next((one for one in cls.__mro__ if _reads_attribute(one, self.name)), None)
-        if owner is not None and not is_harness_object(value):
-            advice = f"It belongs to {owner.__name__}. To use the job option, rename that class's attribute."
-            self._warn_ignored(cls, value, advice)
+        if owner in plain:
+            if self.accepts(value) and self.is_used(value):
+                raise self._build_clash_error(cls, owner)
             return UNSET
+        hidden = next((one for one in owners if one in plain and not _is_method(one, self.name)), None)
+        if hidden is not None and not is_harness_object(value):
+            raise self._build_clash_error(cls, hidden)
+        if not self.accepts(value):
+            raise UsageError(
+                f"{job.name}: {self.name}={safe_repr(value)}: it must be {self.expected}. If it is your own "
+                "attribute, rename it."
+            )
         return value
 
-    def _warn_ignored(self, job: Any, value: Any, advice: str) -> None:
-        warn_once(f"{job.name}: {self.name}={safe_repr(value)} is treated as the application's attribute. {advice}")
+    def _build_clash_error(self, job: Any, owner: type) -> UsageError:
+        return UsageError(
+            f"{job.name}: {self.name} is a job option, and also an attribute of {owner.__name__}, which was written "
+            "for plain tasks. Rename that attribute. To use the option, set it on the job or on a subclass of JobTask."
+        )
 
 
 def no_fields(value: Any, definition: Definition) -> Mapping[str, Any]:
@@ -173,15 +177,9 @@ def get_declared(owner: Any, name: str) -> Any:
     return value.__func__ if isinstance(value, staticmethod) else value
 
 
-def is_mentioned(job: type[Task], name: str) -> bool:
-    """Return whether a method of the application's task classes refers to an attribute of this name."""
-    return any(name in _list_names(code) for owner in job.__mro__ for code in _list_methods(owner))
-
-
 def is_own_attribute(task: type[Task], name: str) -> bool:
-    """Return whether a base class of `task` defines an attribute of this name, or one of its classes reads it."""
-    is_defined = any(name in vars(base) for base in task.__mro__[1:] if base not in Task.__mro__)
-    return is_defined or any(_reads_attribute(owner, name) for owner in task.__mro__)
+    """Return whether one of the application's base classes of `task` defines an attribute of this name."""
+    return any(name in vars(base) for base in task.__mro__[1:] if base not in Task.__mro__)
 
 
 #: The warnings about definitions that this process has logged.
@@ -192,31 +190,6 @@ logged_warnings: set[str] = set()
 def warn_once(message: str) -> None:
     logged_warnings.add(message)
     logging.getLogger("harness").warning("%s", message)
-
-
-def _list_methods(owner: type) -> Iterator[CodeType]:
-    if owner.__module__.partition(".")[0] not in ("builtins", "celery", "harness"):
-        for member in vars(owner).values():
-            function = member.fget if isinstance(member, property) else member
-            if inspect.isfunction(function):
-                yield getattr(inspect.unwrap(function), "__code__", function.__code__)
-
-
-def _reads_attribute(owner: type, name: str) -> bool:
-    """Return whether a method of `owner` has `self.name` or `getattr(self, "name")`, whatever it calls `self`."""
-    for code in _list_methods(owner):
-        for load, use in pairwise(dis.get_instructions(code) if name in (*code.co_names, *code.co_consts) else ()):
-            loaded = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval
-            is_self = load.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and (loaded,) == code.co_varnames[:1]
-            if is_self and use.opname in ("LOAD_ATTR", "LOAD_CONST") and use.argval == name:
-                return True
-    return False
-
-
-def _list_names(code: CodeType) -> Iterator[Any]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        yield from _list_names(constant) if isinstance(constant, CodeType) else (constant,)
 
 
 def _is_method(owner: type, name: str) -> bool:

@@ -6,13 +6,14 @@ from typing import Annotated
 from pydantic import Field, NonNegativeInt
 
 from harness.core.callables import reject_async
+from harness.core.errors import UsageError
 from harness.core.hints import read_signature
-from harness.jobs.options.option import Definition, Option, warn_once
+from harness.jobs.options.option import Definition, Option
 from harness.jobs.options.values import Function
 
 
 def _check_gate(gate: Callable[..., object] | None, definition: Definition) -> None:
-    """Reject an async gate, and warn of one that cannot be called with two positional arguments."""
+    """Reject an async gate, and one that cannot be called with two positional arguments."""
     if gate is None:
         return
     reject_async(gate, f"{definition.name}: can_replay=", "session, arguments")
@@ -23,10 +24,10 @@ def _check_gate(gate: Callable[..., object] | None, definition: Definition) -> N
     try:
         signature.bind("session", "arguments")
     except TypeError as error:
-        warn_once(
-            f"{definition.name}: can_replay= will never replay anything, because it cannot be called with "
-            f"(session, arguments): {error}. Give it these two parameters."
-        )
+        raise UsageError(
+            f"{definition.name}: can_replay= cannot be called with (session, arguments): {error}. Give it these two "
+            "parameters."
+        ) from None
 
 
 CAN_REPLAY = Option(

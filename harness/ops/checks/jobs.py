@@ -41,7 +41,7 @@ def job_options(facts: Facts) -> Iterator[Observation]:
 
 
 @check(
-    "job options on a plain task; misspelt options on a job, and those of other queues, such as `max_attempts=`; "
+    "job options on a plain task; options of other queues on a job, such as `max_attempts=`; "
     "`default_retry_delay=` or `retry_backoff=` on a job",
     Diagnosis(
         Severity.warning,
@@ -53,11 +53,6 @@ def job_options(facts: Facts) -> Iterator[Observation]:
         means="Neither Celery nor the harness reads this option, so it has no effect.",
         do="Use policy= or max_retries= for attempts and delays, time_limit= for a timeout, queue= for the queue, and "
         "unique= or a job ID to deduplicate.",
-    ),
-    MISSPELT := Diagnosis(
-        Severity.warning,
-        means="The job runs without the option that this name resembles.",
-        do="Correct the name.",
     ),
     DELAYS := Diagnosis(
         Severity.warning,
@@ -71,7 +66,6 @@ def ignored_options(facts: Facts) -> Iterator[Observation]:
     for name, task in sorted(facts.harness.app.tasks.items()):
         cls = type(task)
         if is_job(task):
-            yield from ((MISSPELT, text) for text in task._misspellings)
             if task.refusal is None and (warning := describe_ignored_delays(cls)):
                 yield DELAYS, warning
             for option in _FOREIGN_OPTIONS:

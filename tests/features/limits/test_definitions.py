@@ -5,7 +5,7 @@ from datetime import timedelta
 from uuid import uuid4
 
 import pytest
-from celery import Celery, Task, chain, chord
+from celery import Celery, chain, chord
 from sqlalchemy.orm import Session
 
 from harness import Batch, Harness, Limit, RetryLater, Unique, UsageError
@@ -93,12 +93,6 @@ def test_definitions_of_one_limit_must_agree(define):
     define(limits=[Limit("api", key=lambda doc_id: doc_id, rate="1/s", burst=1)])
     with pytest.raises(ConfigError, match=r"'api' is 2/s per key for job .* but 60/m per key"):
         define(limits=[Limit("api", key="{org}", rate="2/s")])
-
-
-def test_attributes_of_the_application_are_not_options(define):
-    plain = type("Plain", (Task,), {"unique": "email"})
-    for job in (define(unique=True, limits={"memory": 512}), define(base=plain), define(base=plain, unique="name")):
-        assert (job.spec.unique, job.spec.limits) == (None, ())
 
 
 def test_unique_job_cannot_be_sent_with_callbacks_or_an_ordering_key(offline, define):

@@ -137,7 +137,7 @@ def test_retry_with_new_arguments_is_not_merged_under_its_old_key(harness, harne
 def test_retry_with_new_arguments_keeps_the_expiry_of_merged_jobs(harness, harness_jobs):
     expiries = []
 
-    @harness.job(name="sync", shared=False, unique="all", atomic=False, bind=True)
+    @harness.job(name="sync", shared=False, unique=Unique("all"), atomic=False, bind=True)
     def sync(self, page: int) -> None:
         expiries.append(self.request.expires)
         if page == 2:

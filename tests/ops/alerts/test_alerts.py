@@ -13,6 +13,7 @@ import pytest
 from celery import Celery
 from standardwebhooks import Webhook
 
+from harness import Unique
 from harness.app import Harness
 from harness.core import failpoints as hooks
 from harness.core.errors import ConfigError
@@ -373,7 +374,7 @@ def test_alert_that_another_worker_closes_is_resolved_in_every_channel(place: Pl
 def test_worker_without_limits_leaves_the_alert_about_an_older_release_open(place: Place, make: Make) -> None:
     affected, other = make(), make()
 
-    @affected.job(name="index", shared=False, unique="all")
+    @affected.job(name="index", shared=False, unique=Unique("all"))
     def index() -> None: ...
 
     place.run(f"""INSERT INTO core.workers (service, run, status) VALUES ('{SERVICE}', '1', '{{"name": "old"}}')""")

@@ -12,9 +12,8 @@ from harness.ops.checks.jobs import ignored_options
 from harness.ops.checks.run import run_check
 
 
-class ReadsAttributes(Task):
-    def before_start(self, *_):
-        print(self.timeout, getattr(self, "status", None), self.limits, self.request.retries)
+class HasAttributes(Task):
+    timeout = status = limits = None
 
 
 def find(is_job, **options):
@@ -45,19 +44,19 @@ def test_job_option_on_a_plain_task_is_reported(name, value):
 
 
 @pytest.mark.parametrize(
-    "options", [{"status": "beta"}, {"status": True, "base": ReadsAttributes}, {"time_limit": 5}, {"timeout": 5}]
+    "options", [{"status": "beta"}, {"status": True, "base": HasAttributes}, {"time_limit": 5}, {"timeout": 5}]
 )
 def test_own_attribute_of_a_plain_task_is_not_reported(options):
     assert find(False, **options) == []
 
 
 def test_limit_is_reported_although_the_base_class_reads_that_name():
-    assert find(False, base=ReadsAttributes, limits=[Limit("mail", concurrency=1)])
+    assert find(False, base=HasAttributes, limits=[Limit("mail", concurrency=1)])
 
 
-def test_foreign_option_on_a_job_is_reported_unless_its_base_class_reads_it():
+def test_foreign_option_on_a_job_is_reported_unless_its_base_class_defines_it():
     assert find(True, retries=3, timeout=5) == ["Job subject has retries=3.", "Job subject has timeout=5."]
-    assert find(True, retries=3, timeout=5, base=ReadsAttributes) == ["Job subject has retries=3."]
+    assert find(True, retries=3, timeout=5, base=HasAttributes) == ["Job subject has retries=3."]
 
 
 @pytest.mark.parametrize(
@@ -66,21 +65,6 @@ def test_foreign_option_on_a_job_is_reported_unless_its_base_class_reads_it():
 )
 def test_option_of_another_job_queue_is_reported(name, value):
     assert find(True, **{name: value}) == [f"Job subject has {name}={value!r}."]
-
-
-@pytest.mark.parametrize(
-    ("name", "value", "meant"),
-    [
-        ("uniqe", "{document}", "unique"),
-        ("uniqe", True, "unique"),
-        ("limit", Limit("mail", concurrency=1), "limits"),
-        ("staus", True, "status"),
-        ("atomc", False, "atomic"),
-    ],
-)
-def test_misspelt_option_that_only_warns_at_definition_is_reported(name, value, meant):
-    [finding] = find(True, **{name: value})
-    assert f"unknown option {name}=; did you mean {meant}=?" in finding
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """Gates and dead letters in applications that use Flask, Django or Sentry."""
 
+from contextlib import nullcontext
 from functools import partial, wraps
 
 import pytest
@@ -8,8 +9,7 @@ from celery import Celery
 from sentry_sdk.transport import Transport
 from sqlalchemy.orm import Session
 
-from harness import Harness
-from harness.jobs.options.option import warn_once
+from harness import Harness, UsageError
 from harness.testing import Jobs
 from tests.project.docs.pages import DOCS, blocks
 from tests.rigs.forked import celery
@@ -61,7 +61,7 @@ def without_session(gate):
 
 
 @pytest.mark.parametrize(
-    ("gate", "warns"),
+    ("gate", "is_rejected"),
     [
         (lambda arguments: True, True),
         (lambda session, arguments, *, limit: True, True),
@@ -70,14 +70,12 @@ def without_session(gate):
         (without_session(lambda arguments: True), False),
     ],
 )
-def test_gate_with_a_wrong_signature_gets_a_warning(caplog, gate, warns):
-    warn_once.cache_clear()
-    with Celery("shop", broker="memory://", set_as_current=False) as app:
+def test_gate_with_a_wrong_signature_is_rejected(gate, is_rejected):
+    expectation = pytest.raises(UsageError, match="cannot be called with") if is_rejected else nullcontext()
+    with Celery("shop", broker="memory://", set_as_current=False) as app, expectation:
 
         @Harness(app, database_url="postgresql://127.0.0.1:1/unused").job(shared=False, can_replay=gate)
         def pay() -> None: ...
-
-    assert ("cannot be called with (session, arguments)" in caplog.text) == warns
 
 
 @on_one_broker
