@@ -94,6 +94,16 @@ class ClaimedAttempt(Attempt):
                 self.row = store.inbox.find(session, self.key)
         store.inbox.mark_claimed(session, self.key, self.context.claim, seconds_left=seconds)
 
+    def classify_error(self, error: BaseException) -> Failure:
+        """Return the failure for what `invoke` has raised. With external effects, its outcome may be unknown."""
+        external = self.spec.external
+        if self.call.is_stopped:
+            return replace(self.spec, external=None).classify(error)
+        failure = self.spec.classify(error)
+        if external is None or failure.kind in (Kind.outcome_unknown, Kind.invalid):
+            return failure
+        return as_unknown(failure) if failure.kind is Kind.timed_out or external.is_in_doubt(error) else failure
+
     def is_late(self, outcome: Outcome) -> bool:
         """Return whether the handler was called, and another delivery has decided or completed the job since."""
         is_done_by_other = isinstance(outcome, Duplicate) and not self._may_be_done
@@ -117,6 +127,6 @@ class ClaimedAttempt(Attempt):
 
 
 def as_unknown(failure: Failure) -> Failure:
-    """Return the failure of a job with external effects that was cut off in its handler."""
+    """Return the failure of a job with external effects that did not finish its handler."""
     text = f"{failure.message}; its handler had been called, so the job may have taken effect"
     return replace(failure, kind=Kind.outcome_unknown, message=text)

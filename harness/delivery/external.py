@@ -110,13 +110,12 @@ class ExternalAttempt(ClaimedAttempt):
     def _classify(self, error: BaseException) -> Failure:
         """Classify the handler's error. After a database failure, the external call may or may not have been made."""
         kind = self.transaction.classify(error)
-        if classify(error).kind is Kind.transient:
+        if classify(error).kind is Kind.transient and not self.call.is_stopped:
             if kind is ErrorKind.DISCONNECTED:
                 return _outcome_lost("its connection to PostgreSQL broke in the handler", error)
             if kind in (ErrorKind.READ_ONLY, ErrorKind.OUT_OF_RESOURCES):
                 return _outcome_lost("PostgreSQL could not serve the handler's session", error)
-        failure = self.spec.classify(error)
-        return as_unknown(failure) if failure.kind is Kind.timed_out else failure
+        return self.classify_error(error)
 
     def confirm(self) -> Result:
         transaction = self.transaction

@@ -1,4 +1,4 @@
-"""Name the form that works when one transaction surprises a job's author. Nothing here changes an outcome."""
+"""Name the form that works when one transaction surprises a job's author."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from celery.exceptions import Retry
 from celery.exceptions import TimeoutError as ResultTimeout
 
+from harness.core.errors import TransactionRefused
 from harness.jobs.options.option import warn_once
 from harness.transaction.changes import MAX_LINKS
 
@@ -23,13 +24,12 @@ _FAILURE_WRITE = (
 )
 _ATTEMPT_WRITE = (
     "called retry() after writes that a plain task would have committed. In a job they are rolled back, which is right "
-    "if the next attempt makes them again. If they must survive the retry, pass atomic=False, and guard the writes "
-    "that must not repeat with once()."
+    "if the next attempt makes them again. If they must survive the retry, call job.checkpoint() first, or pass "
+    "atomic=False."
 )
-_REPEATED_CALL = (
-    "was called again by a decorator after it had written and raised an error. The failed call's writes are not rolled "
-    "back. Unless they are safe to repeat, remove that decorator and let the job retry, or put the handler's work in "
-    "`with {}:`."
+_RETRY_AFTER_COMMIT = (
+    "called retry() after commit(). With defer_commits=True the retry would undo that commit. To keep it, call "
+    "job.checkpoint() instead, or pass atomic=False. To undo it and wait, raise harness.NotReady."
 )
 _WAITED_FOR_SEND = (
     "The tasks that this job has sent start only after it commits. To wait for one, send it inside "
@@ -38,7 +38,11 @@ _WAITED_FOR_SEND = (
 
 
 def advise_on_failure(transaction: JobTransaction, error: BaseException) -> None:
-    """Warn of the changes that `error` rolls back, and add the fix to the timeout of a wait for a deferred task."""
+    """Warn of the changes that `error` rolls back, and add the fix to the timeout of a wait for a deferred task.
+
+    Raises:
+        TransactionRefused: `error` is a retry that would undo a `commit()` of the handler.
+    """
     changes = transaction.changes
     task = transaction.options.task
     reasons = list(islice(_follow_reasons(error), MAX_LINKS))
@@ -46,22 +50,13 @@ def advise_on_failure(transaction: JobTransaction, error: BaseException) -> None
         warn_once(f"Job {task} {_FAILURE_WRITE}")
     # A retry for an error is meant to undo the attempt. Django commits whatever no block has rolled back.
     is_plain_retry = isinstance(error, Retry) and not changes.is_own(error.__context__)
-    if is_plain_retry and (changes.committed or (changes.pending and transaction.django_alias is not None)):
+    if is_plain_retry and changes.has_deferred_commit and transaction.options.defer_commits:
+        raise TransactionRefused(f"Job {task} {_RETRY_AFTER_COMMIT}") from error
+    if is_plain_retry and changes.first_plain_write is not None and transaction.django_alias is not None:
         warn_once(f"Job {task} {_ATTEMPT_WRITE}")
     for reason in reasons if changes.has_sent else ():
         if type(reason) is ResultTimeout and _WAITED_FOR_SEND not in str(reason):
             reason.args = (f"{reason} {_WAITED_FOR_SEND}".lstrip(),)
-
-
-def advise_on_repeat(transaction: JobTransaction) -> None:
-    """Warn if a decorator is about to call the handler again, and the failed call has left changes."""
-    changes = transaction.changes
-    if transaction.django_alias is not None:
-        if changes.pending or changes.committed:
-            warn_once(f"Job {transaction.options.task} {_REPEATED_CALL.format('transaction.atomic()')}")
-    # The application has asked to keep what it has committed.
-    elif not changes.committed and (changes.pending or transaction.has_unflushed_changes()):
-        warn_once(f"Job {transaction.options.task} {_REPEATED_CALL.format('session.begin_nested()')}")
 
 
 def _follow_reasons(error: BaseException | None) -> Iterator[BaseException]:

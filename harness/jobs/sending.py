@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
@@ -86,10 +86,22 @@ def current_sink(harness: Runtime) -> Sink | None:
         return block.sink
     if (transaction := job_transaction(harness)) is None:
         return None
-    enabled = getattr(harness.app.tasks.get(transaction.options.task), "send_on_commit", None)
-    if enabled is None:
-        enabled = harness.settings.sends_on_commit
+    enabled = sends_on_commit(harness, harness.app.tasks.get(transaction.options.task))
     return partial(_send_in_job, harness, transaction) if enabled else None
+
+
+def sends_on_commit(harness: Runtime, job: object) -> bool:
+    """Return whether the sends of a job's handler wait for its commit."""
+    chosen = getattr(job, "send_on_commit", None)
+    return (harness.settings.send_on_commit if chosen is None else chosen) is not False
+
+
+def is_redirected(app: Celery, starter: Context | None) -> bool:
+    """Return whether the caller has chosen where `app` sends. `starter` is the context that started its thread."""
+    blocks = [block for block in _BLOCKS.get() if block.active and block.transaction is current_transaction()]
+    if any(block.sink is None or block.harness.app is app for block in blocks):
+        return True
+    return starter is not None and any(block.active and block.sink is None for block in starter.get(_BLOCKS, ()))
 
 
 def store_immediately(harness: Runtime) -> AbstractContextManager[None]:
@@ -178,12 +190,14 @@ def _send_in_job(harness: Runtime, transaction: JobTransaction, captured: Captur
     transaction.changes.has_sent = True
     if captured.other_broker is not None:
         transaction.after_commit.append(captured.publish_to_other_broker)
+        transaction.note_callback()
         return
     write = partial(run_steps, harness, transaction.session, _insert(harness, captured), autoflush=False)
     if (nested := transaction.find_nested_session()) is None:
         transaction.write(write)
+        transaction.changes.note_write()
     else:
-        _Buffer.of(nested).add(nested, write)
+        _Buffer.of(nested).add(nested, write, transaction.changes.note_write)
 
 
 def _send(harness: Runtime, session: Any, captured: Captured) -> None:
@@ -328,8 +342,8 @@ class _Buffer:
         buffer: _Buffer = session.info[cls]
         return buffer
 
-    def add(self, session: Session, write: Callable[[], object]) -> None:
-        self._pending.append((_innermost(session) or session.begin(), write))
+    def add(self, session: Session, *steps: Callable[[], object]) -> None:
+        self._pending += [(_innermost(session) or session.begin(), step) for step in steps]
 
     def _write(self, session: Session) -> None:
         """Write the messages of the transaction or savepoint that is about to commit."""

@@ -94,13 +94,9 @@ class Adapters:
             from harness.transaction.sqlalchemy.async_adapter import AsyncTransaction
 
             return AsyncTransaction(source, database, options)
-        transaction: JobTransaction
         if options.defer_commits:
-            transaction = SessionsTransaction(self._get_own_source(database), database, options)
-        else:
-            transaction = EngineTransaction(database, options)
-        transaction.strict = source is not None
-        return transaction
+            return SessionsTransaction(self._get_own_source(database), database, options)
+        return EngineTransaction(database, options)
 
     def _get_own_source(self, database: Database) -> SessionSource:
         """Return sessions on a separate pool, so that the harness's own transactions do not join the job's."""

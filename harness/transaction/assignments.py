@@ -1,25 +1,25 @@
-"""Notice that a handler assigns to an ORM object while it handles an exception.
+"""Notice that a handler assigns to an ORM object.
 
 A session shows that an object has changed, but not when. SQLAlchemy's only event for that has to be registered for each
 attribute, which is unsafe while other threads run, so this wraps the method through which every assignment passes.
 """
 
-import sys
+from collections.abc import Callable
 from typing import Any
 
-from sqlalchemy.orm import InstanceState
+from sqlalchemy.orm import InstanceState, Session
 
 from harness.transaction.transaction import CURRENT
 
 
-def watch_assignments() -> None:
-    """Report each assignment in an `except` block to the running job's transaction. Call it once."""
+def watch_assignments(report: Callable[[Session, InstanceState[Any]], None]) -> None:
+    """Call `report` for a job's assignments to the objects of a session. Call it once."""
     if (note_modified := getattr(InstanceState, "_modified_event", None)) is None:
         return
 
     def note_and_report(state: InstanceState[Any], *args: Any, **kwargs: Any) -> None:
         note_modified(state, *args, **kwargs)
-        if sys.exception() is not None and (transaction := CURRENT.get()) is not None:
-            transaction.note_changed_object(state.session)
+        if state.session_id and CURRENT.get() is not None and (session := state.session) is not None:
+            report(session, state)
 
     InstanceState._modified_event = note_and_report  # type: ignore[method-assign, assignment]

@@ -23,7 +23,7 @@ _MOST_FLUSHES = 100
 def list_listeners_to_precede_flush(session: Session) -> list[Listener]:
     """Return the application's `before_commit` listeners, if a flush would hide changes from them."""
     dispatch: Any = session.dispatch
-    theirs = [each for each in dispatch.before_commit if not _is_ours(each)]
+    theirs = [each for each in dispatch.before_commit if not is_ours(each)]
     return theirs if theirs and has_changes(session) else []
 
 
@@ -66,7 +66,8 @@ def _warn_of_hidden_changes(job: str) -> None:
     )
 
 
-def _is_ours(value: object) -> bool:
+def is_ours(value: object) -> bool:
+    """Return whether a listener or callback is the harness's own."""
     return (getattr(value, "__module__", None) or "").startswith("harness.")
 
 

@@ -1,21 +1,26 @@
-"""Record the rows that a handler has saved, so that a warning can say what a rollback takes with it.
+"""Follow the writes of a handler that its transaction still holds, and the calls that have made them.
 
 The facts are PostgreSQL's reply to each statement, the session's objects and the exception that is being handled. They
-cost no statement, and decide no outcome. When in doubt, a change is forgotten: a correct program must get no warning.
+cost no statement.
 """
 
 import re
 import sys
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
+from harness.db.statements import inspect_sql
+
 _KEYWORD = re.compile(r"\s*(\w+)")
-#: A DELETE is left out. It is safe to repeat, and in an `except` block it usually undoes the job's own work.
-_SAVING = ("INSERT", "UPDATE", "MERGE")
+_SAVEPOINT = re.compile(r'\s*(SAVEPOINT|RELEASE|ROLLBACK)\s[\w\s]*?"?(\w+)"?[\s;]*', re.IGNORECASE)
+_COUNTED = ("INSERT", "UPDATE", "MERGE", "DELETE")
 #: An application can link exceptions in a cycle.
 MAX_LINKS = 20
 _Recognizer = Callable[[BaseException], bool]
+#: Identifies the changes that sessions have yet to flush.
+Unflushed = frozenset[object]
 
 
 def _remember(error: BaseException) -> _Recognizer:
@@ -28,38 +33,103 @@ def _remember(error: BaseException) -> _Recognizer:
     return lambda other: reference() is other
 
 
-class Changes:
-    """The changes of one call of a handler, since it began or last committed the job's transaction.
+def has_written(cursor: Any, sql: str) -> bool:
+    """Return whether a statement that has succeeded is a write, other than one that has found no row."""
+    if (keyword := sql[:6]) not in _COUNTED:  # an ORM's writes need no search
+        keyword = found[1].upper() if (found := _KEYWORD.match(sql)) else ""
+    if keyword in _COUNTED:
+        return getattr(cursor, "rowcount", -1) != 0
+    return inspect_sql(sql).writes
+
+
+@dataclass(eq=False, slots=True)
+class Call:
+    """One call of a handler by a decorator or base class, which may catch its error.
 
     Attributes:
-        pending: Rows were saved outside any `except` block, and the application has not committed them.
-        committed: The same, but a plain task would have committed them by now.
+        found: The wrapper's own unflushed changes at the start.
+        left: The changes that the call had not flushed when it raised.
+        first_write: The position of its first write that no rollback has undone.
+    """
+
+    found: Unflushed
+    left: Unflushed = frozenset()
+    first_write: int | None = None
+    error: BaseException | None = None
+
+    def owns(self, flushed: Unflushed) -> bool:
+        """Return whether a write is this call's. `flushed` is empty unless a flush has sent it."""
+        if self.error is not None:
+            return bool(flushed & self.left)
+        return not flushed or not flushed <= self.found
+
+
+class Changes:
+    """The writes of a handler, since it began or last committed the job's transaction.
+
+    Attributes:
+        count: How many of them no rollback has undone.
+        calls: The wrapped calls that are running, or have raised.
+        has_deferred_commit: A session's `commit()` has covered a write, which waits for the job's commit.
         has_sent: A task was sent, and waits for the job's commit.
     """
 
-    pending = False
-    committed = False
+    count = 0
+    has_deferred_commit = False
     has_sent = False
+    #: The position of the first write outside any `except` block.
+    first_plain_write: int | None = None
     #: Tests for the exceptions that were being handled during the last change that had any.
     _handled: tuple[_Recognizer, ...] = ()
     #: A test for the exception that the handler's caller is handling.
     _is_earlier: _Recognizer | None = None
 
+    def __init__(self) -> None:
+        self.calls: list[Call] = []
+        self._savepoints: dict[str, int] = {}
+
     def restart(self) -> None:
-        """Forget the saved rows, because a call of the handler begins or continues after a commit."""
-        self.pending = self.committed = False
+        """Forget the writes, because the handler begins or continues after a commit."""
+        self.roll_back(0)
+        self.has_deferred_commit = False
+        self.forget_errors()
+
+    def forget_errors(self) -> None:
+        """Record that a call of the handler begins, perhaps while its caller handles an exception."""
         self._handled = ()
         self._is_earlier = None if (earlier := sys.exception()) is None else _remember(earlier)
 
-    def read_reply(self, cursor: Any, sql: str) -> bool:
-        """Return whether the server reports that a statement has saved rows. Forget those that it may have undone."""
-        if (keyword := sql[:6]) not in _SAVING:  # an ORM's writes need no search
-            keyword = found[1].upper() if (found := _KEYWORD.match(sql)) else ""
-        if keyword in ("ROLLBACK", "SAVEPOINT", "RELEASE"):  # which the job may have run on another cursor
-            self.pending &= keyword != "ROLLBACK"
-            return False
-        command = getattr(cursor, "statusmessage", None) or keyword  # the asyncio adapters pass on only the count
-        return command.startswith(_SAVING) and getattr(cursor, "rowcount", 0) > 0
+    @property
+    def needs_flushed(self) -> bool:
+        """Whether it depends on a flush's objects to which call its writes belong."""
+        return any(call.first_write is None and (call.found or call.left) for call in self.calls)
+
+    def note_write(self, flushed: Unflushed = frozenset()) -> None:
+        for call in self.calls:
+            if call.first_write is None and call.owns(flushed):
+                call.first_write = self.count
+        self.count += 1
+
+    def note_statement(self, sql: str) -> None:
+        """Follow a statement if it sets, releases or returns to a savepoint."""
+        if (command := _SAVEPOINT.fullmatch(sql)) is None:
+            return
+        verb, name = command[1].upper(), command[2].lower()
+        if verb == "SAVEPOINT":
+            self._savepoints[name] = self.count
+        elif verb == "RELEASE":
+            self._savepoints.pop(name, None)
+        else:
+            self.roll_back(self._savepoints.get(name, self.count))
+
+    def roll_back(self, count: int) -> None:
+        """Forget all but the first `count` writes."""
+        self.count = min(count, self.count)
+        if self.first_plain_write is not None and self.first_plain_write >= count:
+            self.first_plain_write = None
+        for call in self.calls:
+            if call.first_write is not None and call.first_write >= count:
+                call.first_write = None
 
     def is_own(self, handled: BaseException | None) -> bool:
         """Return whether `handled` is an exception that has been raised since the call began."""
@@ -76,8 +146,3 @@ class Changes:
     def has_change_for(self, error: BaseException) -> bool:
         """Return whether the last change in an `except` block was made while `error` was being handled."""
         return any(is_handled(error) for is_handled in self._handled)
-
-    def note_commit(self) -> None:
-        """Record a commit of the application that the job's transaction has absorbed."""
-        self.committed |= self.pending
-        self.pending = False

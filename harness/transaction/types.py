@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 from sqlalchemy.orm import Session
 
+from harness.db.direct import DirectSql
 from harness.db.statements import Traits
 
 
@@ -39,12 +40,14 @@ class TransactionOptions:
         shared: Whether several jobs run in the transaction. If it fails, each runs alone.
         external: Whether the job has `effects="external"`, so that no wrapper may see an error of its flush.
         on_callback_error: Called with the `Job` and the error when an after-commit callback fails.
+        claim_callbacks: Called before a commit with each `Job` that has callbacks. Its result is called after them.
     """
 
     task: str = ""
     defer_commits: bool = False
     eager: bool = False
     on_callback_error: Callable[[Any, Exception], object] | None = None
+    claim_callbacks: Callable[[Any, DirectSql], Callable[[], None]] | None = None
     shared: bool = False
     external: bool = False
 
@@ -77,6 +80,9 @@ class TransactionObserver(Protocol):
 
     def defer_after_commit(self, session: Session) -> Callable[[], None]:
         """Queue a session's `after_commit` listeners for the job's commit. Return a function that undoes this."""
+
+    def count_callbacks(self) -> int:
+        """Return a number that grows when the application's callbacks are found to wait for the commit."""
 
     def finish(self) -> None:
         """The handler's changes are flushed. Its decorators and base class may still be running."""

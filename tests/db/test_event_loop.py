@@ -11,7 +11,7 @@ from celery import Celery
 from sqlalchemy import event, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from harness import Harness
+from harness import Harness, UsageError
 from tests.rigs.workers import State, until
 
 
@@ -132,12 +132,12 @@ def test_listener_that_is_added_later_applies_to_jobs(shop):
     assert checkouts
 
 
-def test_task_that_a_job_leaves_running_is_reported(shop, caplog):
+def test_task_that_a_job_leaves_running_fails_it(shop):
     async def send_receipt():
         await asyncio.Event().wait()
 
     async def forget():
         return bool(asyncio.create_task(send_receipt()))
 
-    shop.run(forget)
-    assert "send_receipt(), which is cancelled" in caplog.text
+    with pytest.raises(UsageError, match=r"send_receipt\(\), which had to be cancelled"):
+        shop.run(forget)

@@ -94,14 +94,14 @@ def test_second_commit_has_no_effect(runner):
     assert runner.read_notes() == ["ran"]
 
 
-def test_checkpoint_after_commit_does_not_reopen_the_job(runner, place, caplog):
+def test_checkpoint_after_commit_does_not_reopen_the_job(runner, place):
     def handler(session, job):
         job.commit()
         job.checkpoint(1)
 
     assert runner.run(handler) == Completed()
     assert (place.state("j"), place.waiting("j")) == (FenceState.DONE, None)
-    assert "job.checkpoint() cannot follow job.commit()" in caplog.text
+    assert "job.checkpoint() cannot follow job.commit()" in place.one("SELECT error_message FROM core.dead_letters")
 
 
 def test_commit_from_another_thread_is_rejected(runner):

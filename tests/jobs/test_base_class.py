@@ -350,7 +350,7 @@ def test_id_defaults_to_uuid7(credit: Any) -> None:
 def test_job_sent_from_handler_inherits_correlation_id(app: Celery, credit: Any) -> None:
     sent: dict[str, Any] = {}
 
-    @Harness.of(app).job(name="first", shared=False)
+    @Harness.of(app).job(name="first", shared=False, send_on_commit=False)
     def first(job: Job) -> None:
         credit.apply_async(kwargs={"n": 1}, task_id="second")
 

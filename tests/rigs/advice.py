@@ -5,7 +5,6 @@ import re
 WORDS = {
     "failure write": "saved a change while it handled an error",
     "attempt write": "called retry() after writes that a plain task would have committed",
-    "repeated call": "was called again by a decorator",
     "ID for text": ": str, but is sent a value of type",
 }
 

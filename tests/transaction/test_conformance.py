@@ -44,9 +44,8 @@ CASES = [
     ("fails_with_hook", DJANGO + SYNC_SESSIONS, ["hook"], "permanent"),
     ("applies", OWN + DJANGO + SYNC_SESSIONS, ["a"], None),
     ("half_converted", ALL, [], r"half_converted at .+app.py:\d+ changed objects"),
-    ("escapes", (*DJANGO, *ASYNC, "flask-psycopg2"), ["intended"], r"escapes at .+app.py:\d+ wrote through"),
-    ("escapes", OWN, ["intended", "escaped"], None),
-    ("starts_thread", DJANGO + SYNC_SESSIONS, ["hook"], None),
+    ("escapes", (*OWN, *DJANGO, *ASYNC, "flask-psycopg2"), ["intended"], r"escapes at .+app.py:\d+ wrote through"),
+    ("starts_thread", DJANGO + SYNC_SESSIONS, [], "wrote from another thread"),
     ("sets_role", ALL, [], None),
     ("registers_callbacks", DJANGO, ["acme"], None),
     ("registers_callback_after_commit", DJANGO, ["saw 0"], None),
@@ -68,7 +67,6 @@ CASES = [
     ("reads_other_alias", DJANGO, [], "cannot see the job's uncommitted writes"),
     ("iterates", DJANGO, ["a", "b", "A", "B"], None),
 ]
-STRICT = DJANGO + SESSIONS
 NO_COMMIT = "may not commit its connection.*atomic=False"
 #: The cases of `enforced.py`, which also run behind PgBouncer.
 ENFORCED = [
@@ -98,12 +96,12 @@ ENFORCED = [
     ("unlocks_elsewhere", ALL, [], "released an advisory lock on another"),
     ("closes_lock_elsewhere", ALL, [], "released an advisory lock on another"),
     ("reuses_temporary_table", ALL, [], "temporary table batch.*TRUNCATE"),
-    ("calls_function_elsewhere", STRICT, [], r"enforced.py:\d+ wrote through another"),
-    ("writes_by_raw_cursor_elsewhere", STRICT, [], "wrote through another"),
+    ("calls_function_elsewhere", ALL, [], r"enforced.py:\d+ wrote through another"),
+    ("writes_by_raw_cursor_elsewhere", ALL, [], "wrote through another"),
     ("reads_elsewhere", set(ALL) - {"async-psycopg"}, ["a", "saw 0"], None),
     ("reads_write_elsewhere", ASYNC, [], r"read public.ledger.*allow_stale_reads"),
-    ("reads_function_write_elsewhere", set(STRICT) - {"async-psycopg"}, [], r"read public.ledger.*allow_stale_reads"),
-    ("sends_with_stale_reads", STRICT, [], "rolled back"),
+    ("reads_function_write_elsewhere", set(ALL) - {"async-psycopg"}, [], r"read public.ledger.*allow_stale_reads"),
+    ("sends_with_stale_reads", ALL, [], "rolled back"),
     ("binds_late", ALL, ["0", "1", "2"], None),
     ("rolls_back_function", SESSIONS, ["kept"], None),
     ("closes_after_function", SESSIONS, [], "closed or rolled back a session"),
@@ -138,12 +136,12 @@ CREATE TABLE balance AS SELECT 0 AS n
 """
 #: The jobs that send or apply another one, which must run.
 WITH_INNER_JOB = ("applies", "sends_while_reading")
-LOGGED = {
+#: The error of each job that fails after its commit.
+AFTER_COMMIT = {
     "calls_function_after_commit": "job.commit() has completed this job",
-    "starts_thread": "wrote from another thread",
-    "callback_raises": "KeyError: 'callback failed'",
     "commits_early": "job.commit() has completed this job",
-    "escapes": "outside the job's transaction",
+    "callback_raises": "callback failed",
+    "times_out_in_callback": "SoftTimeLimitExceeded",
 }
 
 
@@ -183,14 +181,15 @@ class Scenarios:
             assert re.search(error or "^$", f"{letter.reason} {letter.error_message}", re.DOTALL), letter.traceback
         else:
             assert error is None
-            until(lambda: site.has_logged(LOGGED.get(name, "")))
         until(lambda: len(site.notes(job_id)) >= len(notes))
         assert site.notes(job_id) == notes
         if name in WITH_INNER_JOB:
             assert site.notes(site.wait(f"{job_id}-inner")) == ["a"]
         else:
             assert (site.state.inbox(f"{job_id}-inner"), site.state.fence(f"{job_id}-inner")) == (None, None)
-        if name not in ("callback_raises", "times_out_in_callback"):
+        if name in AFTER_COMMIT:
+            assert AFTER_COMMIT[name] in until(lambda: site.state.letter(f"{job_id}#after-commit")).traceback
+        else:
             assert site.state.letter(f"{job_id}#after-commit") is None
         if name == "registers_callbacks":  # which follow that of `enforced.Tracker`
             assert not site.has_logged("assert self.depth")
@@ -226,7 +225,7 @@ class Conformance(Scenarios):
 
     def test_message_for_another_broker_goes_there_once_the_job_commits(self, site, servers):
         broker = servers.redis_url()
-        for fails in (True, False) if self.adapter in STRICT else (False,):
+        for fails in (True, False):
             sent = site.client.send_task("sends_to_other_broker", headers={"broker": broker, "fails": fails})
             assert bool(site.state.letter(site.wait(sent.id))) == fails
         with Connection(broker) as connection, connection.SimpleQueue("elsewhere") as queue:

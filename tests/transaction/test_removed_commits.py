@@ -1,4 +1,4 @@
-"""A task whose `commit()` was removed may lose writes that only its author can know about, so the harness warns."""
+"""A task whose `commit()` was removed is refused if its `rollback()` drops other writes too."""
 
 import pytest
 from celery import Celery
@@ -89,9 +89,10 @@ def shop(servers, tmp_path_factory):
         yield shop
 
 
-def test_job_that_continues_after_dropping_changes_warns(shop):
-    assert shop.wait_for_outcomes(shop.rolls_back.delay().id, 1) == ["completed"]
-    assert shop.worker.has_logged("called rollback() and continued")
+def test_job_that_continues_after_dropping_changes_is_refused(shop):
+    job_id = shop.rolls_back.delay().id
+    assert (shop.wait_for_outcomes(job_id, 1), shop.notes(job_id)) == (["dead"], [])
+    assert "called rollback() and continued" in shop.state.letter(job_id).error_message
 
 
 @pytest.mark.parametrize(

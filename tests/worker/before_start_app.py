@@ -1,9 +1,8 @@
 """Jobs whose `before_start` rejects them, or needs the database."""
 
-from celery.exceptions import Ignore, MaxRetriesExceededError
-from celery.signals import task_postrun
+from celery.exceptions import MaxRetriesExceededError
 from sqlalchemy import select, text
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from harness import Job, JobTask, Permanent, Policy, backoff
 from tests.rigs.apps.shop import load, note
@@ -20,8 +19,6 @@ class Entry(Model):
 
 
 def define(shop):
-    scoped = scoped_session(shop.sessions)
-
     class Reports(JobTask):
         def on_success(self, retval, task_id, args, kwargs):
             with shop.sessions.begin() as session:
@@ -47,20 +44,6 @@ def define(shop):
             with shop.sessions() as session:
                 session.execute(text("INSERT INTO started VALUES (:id)"), {"id": task_id})
                 session.commit()
-
-    class FailsInScopedSession(JobTask):
-        def before_start(self, task_id, args, kwargs):
-            scoped.execute(text("INSERT INTO started VALUES (NULL)"))
-            scoped.commit()
-
-    class SkipsAll(Reports):
-        def before_start(self, task_id, args, kwargs):
-            raise Ignore
-
-    class SetsTenant(JobTask):
-        def before_start(self, task_id, args, kwargs):
-            self.request.chosen_tenant = "acme"
-            raise ConnectionError
 
     class WaitsTwice(Reports):
         def before_start(self, task_id, args, kwargs):
@@ -93,20 +76,6 @@ def define(shop):
             raise ConnectionError
         work(session, job)
 
-    def commit_work(job: Job):
-        with shop.sessions.begin() as session:
-            work(session, job)
-
-    def commit_scoped(job: Job):
-        work(scoped, job)
-        scoped.commit()
-
-    def reads_request(self, session: Session, job: Job):
-        note(session, job.id, self.request.id)
-
-    def reads_tenant(self, session: Session, job: Job):
-        note(session, job.id, self.request.chosen_tenant)
-
     def waits_twice(session: Session, job: Job, how: str):
         work(session, job)
 
@@ -118,15 +87,9 @@ def define(shop):
     task = shop.harness.app.task
     task(name="skips_finished", base=SkipsFinished, shared=False)(work)
     task(name="fails_once", base=FailsOnce, policy=policy, shared=False)(work)
-    task(name="overtaken", base=SkipsAll, atomic=False, shared=False)(commit_work)
-    shares_session = task(name="shares_session", base=FailsInScopedSession, atomic=False, shared=False)(commit_scoped)
-    task_postrun.connect(lambda **_: scoped.remove(), sender=shares_session, weak=False)
     task(name="forbidden", base=Forbids, shared=False)(work)
-    task(name="starts_once_and_waits", base=StartsOnce, lock="one", shared=False)(work)
     task(name="starts_once_and_fails", base=StartsOnce, policy=policy, shared=False)(work_later)
     task(name="reads_database", base=ReadsDatabase, policy=policy, retry=(), shared=False)(work)
-    task(name="reads_request", base=SkipsAll, bind=True, shared=False)(reads_request)
-    task(name="reads_tenant", base=SetsTenant, bind=True, shared=False)(reads_tenant)
     task(name="waits_twice", base=WaitsTwice, policy=policy, shared=False)(waits_twice)
     task(name="reads_row", base=LoadsRow, bind=True, shared=False)(reads_row)
 

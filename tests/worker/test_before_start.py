@@ -1,4 +1,4 @@
-"""`before_start` can stop an attempt, but not by failing when it is repeated."""
+"""`before_start` fails the attempt with any exception, without calling the handler."""
 
 import pytest
 from sqlalchemy import make_url, text
@@ -22,11 +22,6 @@ def wait_for_notes(shop, job_id):
     return shop.notes(job_id)
 
 
-def wait_until_done(shop, job_id):
-    until(lambda: shop.state.fence(job_id) == "done", 60)
-    return shop.notes(job_id)
-
-
 def test_retry_fails_the_attempt_without_calling_the_handler(shop):
     assert wait_for_notes(shop, shop.fails_once.delay().id) == ["attempt 2", "on_success"]
 
@@ -37,36 +32,10 @@ def test_permanent_error_leaves_a_dead_letter_without_calling_the_handler(shop):
     assert shop.notes(job_id) == []
 
 
-def test_hook_that_cannot_run_twice_does_not_stop_a_retry(shop):
+def test_hook_that_rejects_the_retry_of_its_job_leaves_a_dead_letter(shop):
     job_id = shop.starts_once_and_fails.delay().id
-    assert wait_until_done(shop, job_id) == ["attempt 2"]
-    assert shop.worker.has_logged(f"before_start raised IntegrityError for job {job_id}")
-    assert shop.worker.has_logged("raise harness.Permanent or call self.retry()")
-
-
-def test_hook_that_cannot_run_twice_does_not_stop_a_job_that_has_waited(shop):
-    with shop.state.block_handlers():
-        jobs = [shop.starts_once_and_waits.delay().id for _ in range(2)]
-        until(lambda: any(shop.worker.has_logged(f"deferred job_id={job_id}") for job_id in jobs), 60)
-    assert [wait_until_done(shop, job_id)[0] for job_id in jobs] == ["attempt 1"] * 2
-
-
-def test_session_in_which_the_hook_has_failed_is_removed_before_the_handler_runs(shop):
-    job_id = shop.shares_session.delay().id
-    assert wait_until_done(shop, job_id) == ["attempt 1"]
-    assert shop.worker.has_logged(f"before_start raised IntegrityError for job {job_id} ({before_start_app.__file__}:")
-
-
-def test_ignore_does_not_end_a_job_that_has_not_run(shop):
-    """This is what a hook that skips duplicates does to a copy, which may reach the fence first."""
-    job_id = shop.overtaken.delay().id
-    assert wait_until_done(shop, job_id) == ["attempt 1"]
-    assert shop.worker.has_logged(f"before_start raised Ignore for job {job_id}")
-
-
-def test_handler_has_its_request_after_the_hook_has_failed(shop):
-    job_id = shop.reads_request.delay().id
-    assert wait_until_done(shop, job_id)[0] == job_id
+    assert until(lambda: shop.state.letter(job_id), 60).error_type.endswith("IntegrityError")
+    assert shop.notes(job_id) == []
 
 
 def test_hook_that_rejects_a_duplicate_leaves_the_job_done(shop):
@@ -81,10 +50,6 @@ def test_hook_that_rejects_a_duplicate_leaves_the_job_done(shop):
 def test_session_with_a_row_from_before_the_job_gets_no_warning(shop):
     assert shop.wait_for_outcomes(shop.reads_row.delay().id, 1) == ["completed"]
     assert not shop.worker.has_logged("Job reads_row at")
-
-
-def test_handler_has_what_the_failed_hook_left_on_its_request(shop):
-    assert wait_until_done(shop, shop.reads_tenant.delay().id) == ["acme"]
 
 
 def test_hook_that_catches_its_last_retry_lets_the_job_run(shop):

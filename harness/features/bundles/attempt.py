@@ -20,6 +20,7 @@ from harness.core.text import type_name
 from harness.db.encoding import escaping
 from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.delivery.attempt import explain_error
+from harness.delivery.callback_claims import CallbackClaim
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.context import Context, Failed, Handler
 from harness.delivery.hashed_ids import inherit_hashed_fences
@@ -98,6 +99,7 @@ class SharedAttempt:
         self.callbacks = callbacks
         options = TransactionOptions(context.spec.task, context.spec.defer_commits, shared=True)
         options.on_callback_error = self._record_callback_failure
+        options.claim_callbacks = lambda job, sql: CallbackClaim(self._build_context(job), sql).release
         self.transaction = context.spec.transaction(context.database, options)
         self.result = BundleResult()
         self._fenced: dict[int, Delivery] = {}
@@ -210,8 +212,11 @@ class SharedAttempt:
         return True
 
     def _record_callback_failure(self, job: Job, error: Exception) -> None:
+        record_callback_failure(self._build_context(job), error, job.attempt)
+
+    def _build_context(self, job: Job) -> Context:
         delivery = next(each for each in self._fenced.values() if each.arrival.job_id == job.id)
-        record_callback_failure(replace(self.context, delivery=delivery, payload=None), error, job.attempt)
+        return replace(self.context, delivery=delivery, payload=None)
 
     def _is_contended(self, error: BaseException) -> bool:
         return self.transaction.classify(error) in (ErrorKind.LOCK_TIMEOUT, ErrorKind.RETRYABLE)

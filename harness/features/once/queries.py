@@ -39,6 +39,10 @@ class OnceRun(NamedTuple):
     number: int
     #: A job's `Invocation` or a plain task's request. None outside a task, and in an eager one.
     attempt: object = None
+    #: The plain task whose request that is.
+    task: object = None
+    #: The name of a task that this one has called as a function, and which is the caller of `once()`.
+    callee: str = ""
 
 
 class Retention(NamedTuple):

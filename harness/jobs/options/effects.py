@@ -1,12 +1,16 @@
 """`effects=`, `claim_margin=` and `unknown=`: handlers that act outside the database."""
 
+from dataclasses import dataclass
 from typing import Any
 
-from harness.core.errors import ConfigError, SignatureError
-from harness.core.failure import ErrorMatchers
+from celery.exceptions import Ignore, MaxRetriesExceededError
+
+from harness.core.errors import Cancelled, ConfigError, NotReady, Permanent, RetryLater, SignatureError
+from harness.core.failure import ErrorMatchers, Kind, classify, is_among
 from harness.delivery.types import External
 from harness.jobs.options.option import Definition, Option, no_fields
 from harness.jobs.options.values import ERRORS, Errors, reject_async_predicates
+from harness.transaction.changes import MAX_LINKS
 
 _KINDS = '"database", "external" or "none"'
 
@@ -41,19 +45,48 @@ def _check_margin(margin: Any, definition: Definition) -> None:
         raise ConfigError(f"Job {definition.name}: claim_margin={margin!r} must be a positive number of seconds.")
 
 
-def _check_unknown(errors: ErrorMatchers, definition: Definition) -> None:
+def _check_unknown(errors: ErrorMatchers | None, definition: Definition) -> None:
     reject_async_predicates(errors, definition.name, "unknown")
     if errors and definition.values["effects"] != "external":
         raise ConfigError(f'Job {definition.name}: unknown= is for jobs with effects="external" only.')
 
 
+@dataclass(frozen=True, slots=True)
+class _Doubt:
+    """Tells whether an error leaves it open if the call has taken effect. The fields are the job's own statements."""
+
+    unknown: ErrorMatchers | None
+    safe: ErrorMatchers
+
+    def __call__(self, error: BaseException) -> bool:
+        if isinstance(error, RetryLater) and isinstance(error, MaxRetriesExceededError):  # `retry()` without `exc`
+            return error.__context__ is not None and self(error.__context__)
+        if self.unknown is not None:
+            return classify(error, unknown=self.unknown).kind is Kind.outcome_unknown
+        return not self._is_safe(error, MAX_LINKS)
+
+    def _is_safe(self, error: BaseException, links: int) -> bool:
+        """Follow only explicit causes. An error in the `except` block of a safe one may come from a second call."""
+        if is_among(error, self.safe):
+            return True
+        parts = error.exceptions if isinstance(error, BaseExceptionGroup) else filter(None, [error.__cause__])
+        return links > 0 and {self._is_safe(part, links - 1) for part in parts} == {True}
+
+
+def _list_safe_errors(definition: Definition) -> ErrorMatchers:
+    job = definition.job
+    retried = (*(definition.values["retry"] or ()), *(getattr(job, "autoretry_for", None) or ()))
+    narrow = [each for each in retried if isinstance(each, type) and not issubclass(Exception, each)]
+    return (RetryLater, NotReady, Permanent, Cancelled, Ignore, *definition.values["permanent"], *narrow)
+
+
 def _build_external(effects: str, definition: Definition) -> dict[str, Any]:
     if effects != "external":
         return {}
-    values = definition.values
-    return {
-        "external": External(float(definition.job.time_limit or 0), float(values["claim_margin"]), values["unknown"])
-    }
+    unknown = definition.values["unknown"]
+    limit = float(definition.job.time_limit or 0)
+    margin = float(definition.values["claim_margin"])
+    return {"external": External(limit, margin, unknown or (), _Doubt(unknown, _list_safe_errors(definition)))}
 
 
 class _CheckedLater(Option):
@@ -90,10 +123,11 @@ CLAIM_MARGIN = _CheckedLater(
 )
 UNKNOWN = Option(
     name="unknown",
-    type=Errors,
-    default=(),
-    expected=ERRORS,
-    doc="exception types or predicates that an external job treats like `OutcomeUnknown`.",
+    type=Errors | None,
+    default=None,
+    expected=f"{ERRORS}; () for none, None for all",
+    doc="exception types or predicates that an external job treats like `OutcomeUnknown`. By default that is every "
+    "error that the job has not declared safe to retry, or permanent.",
     check=_check_unknown,
     fields=no_fields,
 )

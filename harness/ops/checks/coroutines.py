@@ -3,7 +3,6 @@
 import inspect
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import Any
 from weakref import ReferenceType
 
 from celery import Task, signals
@@ -11,7 +10,6 @@ from celery.utils.dispatch import Signal
 
 from harness.core.callables import is_async_function
 from harness.jobs.bases import overrides
-from harness.jobs.transactions import is_async
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
 from harness.runtime import is_job
@@ -48,32 +46,3 @@ def not_awaited(facts: Facts) -> Iterator[Observation]:
         for _, reference in signal.receivers:
             if is_async_function(receiver := reference() if isinstance(reference, ReferenceType) else reference):
                 yield f"The {name} receiver {getattr(receiver, '__name__', receiver)} is an async function."
-
-
-@check(
-    "`pydantic_dump_kwargs` of an `async def` job",
-    Diagnosis(
-        Severity.warning,
-        means="Celery applies it before the coroutine has run, so it has no effect. A field that it excludes reaches "
-        "the result backend and the callbacks.",
-        do="Remove the option, and return model.model_dump(mode='json', ...) from the handler.",
-    ),
-    start=AtStartup.logs,
-)
-def async_dump_options(facts: Facts) -> Iterator[Observation]:
-    for name, task in sorted(facts.harness.app.tasks.items()):
-        if is_job(task) and is_async(type(task)) and _has_dump_options(type(task).run):
-            yield f"The async job {name} has pydantic_dump_kwargs."
-
-
-def _has_dump_options(function: Any) -> bool:
-    """Return whether Celery's wrapper for `pydantic=True` has more than its default options. Only it keeps them."""
-    wrapper = inspect.unwrap(function, stop=_is_celery_wrapper)
-    if not _is_celery_wrapper(wrapper):
-        return False
-    options = inspect.getclosurevars(wrapper).nonlocals.get("dump_kwargs") or {}
-    return {"mode": "json", **options} != {"mode": "json"}
-
-
-def _is_celery_wrapper(function: Any) -> bool:
-    return getattr(function, "__globals__", {}).get("__name__") == "celery.app.base"

@@ -66,7 +66,7 @@ class OutsideConnection:
         context["cursor"].cursor.close()
         context["cursor"].cursor = self._job_wrapper.create_cursor()
         if traits.writes:
-            self._observer.report(_JOINED, fatal=False)
+            self._observer.warn(_JOINED)
             self.unconfirmed += 1
             self.wrapper.on_commit(self._confirm)
         return self._transaction.send(text, params, send)

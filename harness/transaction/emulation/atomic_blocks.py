@@ -50,7 +50,6 @@ class DjangoObserver(JobObserver):
             self.reject(
                 f"closed its connection after setting {name}, and went on. A job keeps its connection, so the setting "
                 "still applies. RESET it or set it again, or pass atomic=False.",
-                fatal=True,
             )
         if get_status(raw) != TxStatus.OPEN or sql.startswith(("ROLLBACK TO", "RELEASE")):
             return False
@@ -91,6 +90,5 @@ class DjangoObserver(JobObserver):
                 f"registered an on_commit callback that uses {changed}, and changed it afterwards. In a "
                 "job the callback runs at the end, and would see the new contents. Pass it a copy, as in "
                 "partial(function, list(ids)), or pass atomic=False.",
-                fatal=True,
                 where=snapshot.where,
             )

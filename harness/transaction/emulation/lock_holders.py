@@ -81,7 +81,7 @@ class LockHolders:
                     if not (busy := others and [hold for hold in others if hold.idle_at != hold.statements]):
                         running = filter(self._is_running, others)
                         if takes_locks and any(traits.locks or hold.statements_with_locks for hold in running):
-                            self._observer.reject(_CONCURRENT, fatal=True)
+                            self._observer.reject(_CONCURRENT)
                         self._note(connection, user, traits, takes_locks)
                         if not traits.locks:
                             return send()
@@ -104,7 +104,7 @@ class LockHolders:
         yield
         is_repeated = "skip locked" in traits.code and any(traits.code in hold.statements_with_locks for hold in others)
         if is_repeated or (before and before == read_advisory_locks(run)):
-            self._observer.reject(_CONCURRENT, fatal=True)
+            self._observer.reject(_CONCURRENT)
 
     def _find_others(self, connection: object, user: object) -> list[Hold]:
         if connection in self._holds:  # two holders would wait for each other

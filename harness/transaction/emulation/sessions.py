@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
 from harness.db.drivers import TxStatus, get_status
@@ -17,8 +17,8 @@ from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinSta
 from harness.transaction.emulation.loaded_values import LoadedValues, may_hold_objects
 from harness.transaction.guesses import note_transaction_use
 from harness.transaction.misuse.routed_writes import list_connections
-from harness.transaction.observer import JobObserver, find_caller
-from harness.transaction.other_sessions import has_changes
+from harness.transaction.observer import JobObserver
+from harness.transaction.other_sessions import has_changes, list_changes
 from harness.transaction.proxy import new_savepoint_name
 from harness.transaction.transaction import JobTransaction
 
@@ -28,9 +28,9 @@ _ABANDONED = (
     "defer_commits=True, call commit() to keep them or rollback() to drop them."
 )
 _DROPPED = (
-    "called rollback() and continued. That dropped every change of the session, including those for earlier items. To "
-    "drop one item's changes, commit after each item and pass defer_commits=True. Or remove the rollback(), and make "
-    "the changes inside `with session.begin_nested():`."
+    "called rollback() and continued, which drops every change of the session, including those for earlier items. To "
+    "drop one item's changes, make them inside `with session.begin_nested():`. To keep the rollback(), pass "
+    "defer_commits=True and commit what should stay."
 )
 
 
@@ -58,8 +58,6 @@ class SessionsObserver(JobObserver):
         self._left_open: set[Session] = set()
         #: The sessions' transactions whose flush was left to the application's own commit.
         self._unflushed: set[SessionTransaction | None] = set()
-        #: The line of the first `rollback()` that dropped changes before they were flushed.
-        self._dropped_at = ""
         self.loaded = LoadedValues()
         #: Called before the application commits, rolls back or closes a session.
         self.before_ending: Callable[[Session], None] | None = None
@@ -118,9 +116,9 @@ class SessionsObserver(JobObserver):
         for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
             attributes[name] = partial(self._end_session, session, name)
 
-    def note_added_object(self, session: Session) -> None:
+    def note_object(self, session: Session, state: InstanceState[Any]) -> None:
         if not (session in self.sessions or session in self.given):
-            super().note_added_object(session)
+            super().note_object(session, state)
 
     def _uses_engine(self, session: Session) -> bool:
         binds: list[Engine | Connection] = list(
@@ -159,12 +157,16 @@ class SessionsObserver(JobObserver):
             if left_open and method == "close":
                 self._commit_sessions([session], implicit=True)
         elif (method == "close" and has_changes(session)) or (method == "rollback" and self._discards(left_open)):
-            self.report(DISCARDED, fatal=True)
-        elif method == "rollback" and not (self._dropped_at or self.state.privileged) and has_changes(session):
-            self._dropped_at = find_caller()
+            self.report(DISCARDED)
+        elif method == "rollback" and not self.state.privileged and self._drops_changes(session):
+            self.report(_DROPPED)
         getattr(type(session), method)(session)
         if method == "close" and not self.state.privileged:
             self.restore_returned()
+
+    def _drops_changes(self, session: Session) -> bool:
+        """Return whether a rollback drops unflushed changes, other than those that a wrapper's failed call has left."""
+        return bool(list_changes(session).difference(*(call.left for call in self.transaction.changes.calls)))
 
     def _before_expiry(self, session: Session) -> None:
         # The application's own commit expires objects, as in a plain task.
@@ -243,11 +245,6 @@ class SessionsObserver(JobObserver):
         if self._foreign_sessions or self._begun_by_jobs:
             super().finish()
 
-    def after_handler(self) -> None:
-        if self._dropped_at:
-            self.report(_DROPPED, fatal=False, where=self._dropped_at)
-        super().after_handler()
-
     def settle(self, *, implicit: bool) -> None:
         self._commit_sessions(list(self.sessions), implicit=implicit)
         if implicit and self.state.dirty:  # a connection without a session
@@ -274,7 +271,7 @@ class SessionsObserver(JobObserver):
 
     def _report_abandoned(self) -> None:
         if self.options.defer_commits and not self.transaction.injected:
-            self.report(_ABANDONED, fatal=True, where="its end")
+            self.report(_ABANDONED, where="its end")
 
     def _has_written(self, session: Session) -> bool:
         used = list_connections(session)

@@ -27,10 +27,11 @@ if TYPE_CHECKING:
     from harness.transaction.guesses.closures import Snapshot
     from harness.transaction.guesses.ownership import JOB_PACKAGES, get_package, is_application
     from harness.transaction.guesses.soft_limit import SoftLimit, run_handler
-    from harness.transaction.guesses.tasks import AWAIT_RULE, JobTasks, note_transaction_use
+    from harness.transaction.guesses.tasks import AWAIT_RULE, CANCELLED, JobTasks, note_transaction_use
 
 __all__ = [
     "AWAIT_RULE",
+    "CANCELLED",
     "JOB_PACKAGES",
     "JobTasks",
     "Snapshot",
@@ -44,7 +45,7 @@ _MODULES = {
     "Snapshot": "closures",
     **dict.fromkeys(("JOB_PACKAGES", "get_package", "is_application"), "ownership"),
     **dict.fromkeys(("SoftLimit", "run_handler"), "soft_limit"),
-    **dict.fromkeys(("AWAIT_RULE", "JobTasks", "note_transaction_use"), "tasks"),
+    **dict.fromkeys(("AWAIT_RULE", "CANCELLED", "JobTasks", "note_transaction_use"), "tasks"),
 }
 
 if not TYPE_CHECKING:

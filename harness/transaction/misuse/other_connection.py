@@ -1,6 +1,6 @@
 """Check what a handler does on a connection other than its job's, by asking both servers."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
@@ -14,11 +14,14 @@ from harness.db.errors import LOCK_NOT_AVAILABLE
 from harness.db.statements import inspect_sql, mentions
 from harness.transaction.emulation.session_state import ForeignLocks
 from harness.transaction.misuse import probes
+from harness.transaction.misuse.bookkeeping import find_target, is_bookkeeping
 from harness.transaction.misuse.probes import DryRunResult, Locks
 from harness.transaction.observer import EARLY_UNLOCK, JobObserver, find_caller
 from harness.transaction.transaction import JobTransaction, T
 
 STALE_READS_ALLOWED: ContextVar[bool] = ContextVar("harness_stale_reads", default=False)
+#: Jobs are being enqueued under IDs of the caller's choice, so a retry adds none.
+_HAS_OWN_IDS: ContextVar[bool] = ContextVar("harness_own_ids", default=False)
 #: The number of comparisons in which a statement's results must differ. One could be due to a concurrent commit.
 _COMPARISONS = 3
 _CONNECTED = (TxStatus.IDLE, TxStatus.BUSY, TxStatus.OPEN, TxStatus.FAILED)
@@ -26,12 +29,25 @@ _CONNECTED = (TxStatus.IDLE, TxStatus.BUSY, TxStatus.OPEN, TxStatus.FAILED)
 MANY = object()
 THREAD_WRITE = (
     "wrote from another thread, outside the job's transaction, so a retry would repeat the write. Write in the "
-    "handler's thread, use job.outside_transaction() in the other one, or pass atomic=False."
+    "handler's thread, use once() or job.outside_transaction() in the other one, or pass atomic=False."
+)
+_SAME_DATABASE = (
+    "wrote through {}, outside the job's transaction, so a retry would repeat the write. Use the connection given as "
+    'Harness(app, sessions=...) or database="django" (an asyncio engine needs an async def job), mark the write as '
+    "intended with job.outside_transaction(), or pass atomic=False."
 )
 _OTHER_DATABASE = (
     "wrote through {}, outside the job's transaction, so a retry would repeat the write. It went to another database: "
     "list that in once_databases= and guard the write with once(), or mark it as intended with "
     "job.outside_transaction()."
+)
+_NOT_POSTGRESQL = (
+    "wrote through {}, outside the job's transaction, so a retry would repeat the write. If that is safe, mark it as "
+    "intended with job.outside_transaction()."
+)
+_STALE_READ = (
+    "read {} through {} after writing to it. That connection cannot see the job's uncommitted writes. Read through "
+    "the job's connection, accept stale data with job.allow_stale_reads(), or pass atomic=False."
 )
 
 
@@ -43,6 +59,16 @@ def allow_stale_reads() -> Iterator[None]:
         yield
     finally:
         STALE_READS_ALLOWED.reset(token)
+
+
+@contextmanager
+def allow_enqueue(*, has_own_ids: bool) -> Iterator[None]:
+    """Let the block write jobs to the inbox through any connection, if they are deduplicated."""
+    token = _HAS_OWN_IDS.set(has_own_ids)
+    try:
+        yield
+    finally:
+        _HAS_OWN_IDS.reset(token)
 
 
 @dataclass(slots=True)
@@ -69,10 +95,12 @@ class OtherConnection:
     def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         """Call `execute` to send `sql`. Raises TransactionRefused for a write or a stale read, before it commits."""
         traits = inspect_sql(sql)
+        if _HAS_OWN_IDS.get() and mentions(sql, "inbox"):
+            return execute()
         if self.thread_context is not None:
             return self._send_in_thread(sql, parameters, execute)
         if traits.writes:
-            self._reject_write()
+            self._reject_write(find_target(sql))
         elif traits.releases_lock:
             self._check_unlock()
         elif traits.is_query and self._can_query:
@@ -124,8 +152,9 @@ class OtherConnection:
 
     def check_commit(self) -> None:
         """Raise TransactionRefused if the open transaction has written."""
-        if self._can_query and get_status(self.raw) == TxStatus.OPEN and self._read_locks(always=False).written:
-            self._reject_write()
+        is_open = self._can_query and get_status(self.raw) == TxStatus.OPEN
+        if is_open and (written := self._read_locks(always=False).written):
+            self._reject_write(written)
 
     @property
     def _can_query(self) -> bool:
@@ -138,9 +167,12 @@ class OtherConnection:
         traits = inspect_sql(sql)
         inspector = self.observer.inspector
         if traits.writes:
-            self._reject_write()
-        if not (self.transaction.strict and self._can_query and (written := inspector.find_written_tables())):
+            self._reject_write(find_target(sql))
+        if not self._can_query:
             return execute()
+        if not (written := inspector.find_written_tables()):
+            may_write = traits.is_query and traits.calls_function and not traits.writes
+            return self._send_query(sql, parameters, execute) if may_write else execute()
         if parameters is MANY or not traits.touches_rows:
             return self._send_query(sql, parameters, execute) if traits.is_query else execute()
         is_written = any(mentions(sql, table) for table in written)
@@ -148,17 +180,19 @@ class OtherConnection:
             self.observer.reject(
                 "used rows in another thread that the job has written. That thread's connection cannot see them, or "
                 "would wait for them. Use them in the handler's thread, or pass atomic=False.",
-                fatal=True,
             )
         return execute()
 
     def _send_query(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         server = self._identify()
         inspector = self.observer.inspector
-        if server is None or not (self.is_replica or server.database == inspector.identify().database):
+        if server is None:
+            return execute()
+        has_job_tables = self.is_replica or server.database == inspector.identify().database
+        if not (has_job_tables or inspect_sql(sql).calls_function):
             return execute()
         is_allowed = STALE_READS_ALLOWED.get() or (self.thread_context and self.thread_context.get(STALE_READS_ALLOWED))
-        unseen = frozenset() if is_allowed else inspector.find_written_tables()
+        unseen = inspector.find_written_tables() if has_job_tables and not is_allowed else frozenset()
         may_be_stale = unseen is None or bool(unseen)
         if server.is_standby and not may_be_stale:
             return execute()
@@ -168,19 +202,15 @@ class OtherConnection:
             result = execute()
             after = self._read_locks(always=may_be_stale)
             if wrote := after.written - before.written:
-                self._reject_write()
+                self._reject_write(wrote)
             overlap = after.read if unseen is None else after.read & unseen
             if self.thread_context is not None:  # its own uncommitted writes would make the results differ too
                 overlap -= after.written
             stale = [table for table in overlap if table not in before.read or mentions(sql, table)]
-            is_fatal = bool(stale) and self.transaction.strict and self._is_job_database()
-            if stale and (wrote or not is_fatal or self._is_stale(sql, parameters)):
-                self.observer.reject(
-                    f"read {min(stale)} through {self.name} after writing to it. That connection cannot see the job's "
-                    "uncommitted writes. Read through the job's connection, accept stale data with "
-                    "job.allow_stale_reads(), or pass atomic=False.",
-                    fatal=is_fatal,
-                )
+            if stale and not self._is_job_database():  # a logical replica, or another database of the same name
+                self.observer.warn(_STALE_READ.format(min(stale), self.name))
+            elif stale and (wrote or self._is_stale(sql, parameters)):
+                self.observer.reject(_STALE_READ.format(min(stale), self.name))
         return result
 
     def _note_advisory_lock(self, *, until_close: bool) -> None:
@@ -217,26 +247,23 @@ class OtherConnection:
         server = self._identify()
         return self.is_replica or (server is not None and server.follows(self.observer.inspector.identify()))
 
-    def _reject_write(self) -> None:
-        if self.thread_context is not None:
-            self.observer.report(THREAD_WRITE, fatal=False)
-            return
+    def _reject_write(self, tables: Collection[str]) -> None:
         is_fenced = self.observer.fenced.get(unwrap(self.raw))
-        if (is_fenced or self.transaction.strict) and not self._is_job_database():
-            if not (is_fenced and is_fenced()):
-                self.observer.report(_OTHER_DATABASE.format(self.name), fatal=False)
+        if (is_fenced and is_fenced()) or not self.transaction.is_repeatable or is_bookkeeping(tables):
             return
-        self.observer.reject(
-            f"wrote through {self.name}, outside the job's transaction, so a retry would repeat the write. Use the "
-            'connection given as Harness(app, sessions=...) or database="django" (an asyncio engine needs an async def '
-            "job), mark the write as intended with job.outside_transaction(), or pass atomic=False.",
-            fatal=self.transaction.strict and self._is_job_database(),
-        )
+        if not self.is_postgres:  # it cannot have a fence, and may be no more than a file
+            self.observer.warn(_NOT_POSTGRESQL.format(self.name))
+        elif self.thread_context is not None:
+            self.observer.reject(THREAD_WRITE)
+        elif self._is_job_database():
+            self.observer.reject(_SAME_DATABASE.format(self.name))
+        elif not self.transaction.options.external:  # for which it is the external effect
+            self.observer.reject(_OTHER_DATABASE.format(self.name))
 
     def _check_unlock(self) -> None:
         # Nothing is raised here: in a `finally` block that would replace the handler's own exception.
         if self.observer.has_uncommitted_writes():
-            self.observer.report(EARLY_UNLOCK.format(self.name), fatal=True)
+            self.observer.report(EARLY_UNLOCK.format(self.name))
         self.observer.foreign_locks = None
 
     def _run(self, sql: str) -> list[Any]:

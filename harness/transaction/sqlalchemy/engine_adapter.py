@@ -1,12 +1,14 @@
 """A job's transaction on the harness's own engine."""
 
 from contextlib import suppress
+from typing import Any
 
 from sqlalchemy import Connection
 
 from harness.db.connections import OwnConnection
 from harness.db.cursors import CursorOwner
 from harness.db.guard import TransactionGuard
+from harness.transaction.before_commit import is_ours
 from harness.transaction.observer import JobObserver
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import JobTransaction
@@ -16,7 +18,7 @@ from harness.transaction.types import Committed, RolledBack, Unknown
 class EngineTransaction(JobTransaction):
     """A job's transaction on the harness's own engine, with psycopg2 or psycopg 3."""
 
-    strict = False
+    encloses_jobs = False
     _needs_reset = False
     _pooled: Connection | None = None
 
@@ -35,6 +37,10 @@ class EngineTransaction(JobTransaction):
 
     def _create_observer(self) -> JobObserver:
         return JobObserver(self)
+
+    def _has_commit_listeners(self) -> bool:
+        dispatch: Any = self.session.dispatch
+        return not (self.options.shared or all(map(is_ours, dispatch.after_commit)))  # which defers them
 
     def resume(self, *, read_only: bool = False) -> None:
         super().resume(read_only=read_only)

@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.campaigns.runner.revision import run_on_revision
 from tests.compat.differential.behaviour import load
 from tests.compat.differential.comparison import Difference, compare
-from tests.compat.differential.differences import DOCUMENTED, FAULTS, REFUSED, WARNED, explain
+from tests.compat.differential.differences import DOCUMENTED, REFUSED, WARNED, explain
 from tests.compat.differential.layers import LAYERS
 from tests.compat.differential.stories import PROFILES, Setup, play
 from tests.rigs.servers import Servers, end_on_sigterm
@@ -53,19 +53,14 @@ def main() -> int:
     end_on_sigterm()
     folder = Path(tempfile.mkdtemp(prefix="differential-"))
     unused = {(row, name) for row in (*DOCUMENTED, *REFUSED, *WARNED) for name in row.behaviours}
-    faults = set()
     problems = 0
     with closing(Servers()) as servers:
         for difference in find_differences(servers, folder, options):
             if row := explain(difference):
                 unused.discard((row, difference.behaviour))
-            elif (case := (difference.setup.layer, difference.behaviour)) in FAULTS:
-                faults.add(case)
             else:
                 print(difference, flush=True)
                 problems += 1
-    for case in sorted(faults):
-        print(f"Known fault of {' '.join(case)}: {FAULTS[case]}")
     if not (options.only or options.setup):
         for row, name in unused:
             print(f"{name} no longer differs as listed: {row}")

@@ -1,6 +1,6 @@
 """The ways in which a job may differ from a plain task, besides writing once.
 
-A fault is never a row of those tables. It goes into `FAULTS`, whose entries are strict expected failures.
+A fault is never a row of those tables.
 """
 
 from dataclasses import dataclass
@@ -57,10 +57,7 @@ class Warned:
         return (difference.aspect, difference.job) == ("warnings", self.kind)
 
 
-WARNED = (
-    Warned(("marks_failure_and_raises", "has_failure_marked_by_call"), "failure write"),
-    Warned(("writes_before_tenacity_repeats",), "repeated call"),
-)
+WARNED = (Warned(("marks_failure_and_raises", "has_failure_marked_by_call"), "failure write"),)
 
 REFUSED = (
     Refused(
@@ -94,6 +91,7 @@ REFUSED = (
         "call commit() to keep them or rollback() to drop them",
         modes=("sessions",),
     ),
+    Refused(("writes_from_thread",), "wrote from another thread"),
     Refused(("uses_durable_block",), "Pass atomic=False", modes=("bundled",)),
     Refused(("reconnects",), "may not replace that with connect(). Remove the call"),
     Refused(("retries_with_remaining_lines",), "Enqueue a new job and return"),
@@ -142,7 +140,7 @@ DOCUMENTED = (
         ASPECTS,
         tuple(STAGES),
         CELERY,
-        "**Any other exception, even `Ignore`, is logged, and the handler runs**",
+        "An exception in `before_start`, even `Ignore`, fails the attempt without calling the handler.",
     ),
     Documented(
         ("shares_session_with_hooks",),
@@ -168,10 +166,10 @@ DOCUMENTED = (
     ),
     Documented(
         ("has_errors_swallowed_by_decorator", "writes_before_tenacity_repeats"),
-        ("rows",),
-        ("success", *AFTER_ERROR),
+        ASPECTS,
+        tuple(STAGES),
         CELERY,
-        "If the decorator returns or calls the handler again, the writes of the failed call commit too.",
+        "If writes of that call remain, the attempt fails with its error.",
         modes=("bundled",),
     ),
     Documented(
@@ -179,7 +177,7 @@ DOCUMENTED = (
         ("status",),
         AFTER_ERROR,
         TRANSACTIONS,
-        "| marks a row as failed, then raises | That write is rolled back too |",
+        "These writes are rolled back, which may be what you want.",
         modes=ATOMIC,
     ),
     Documented(
@@ -199,14 +197,6 @@ DOCUMENTED = (
         modes=ATOMIC,
     ),
     Documented(
-        ("writes_from_thread",),
-        ("rows",),
-        AFTER_ERROR,
-        TRANSACTIONS,
-        "**A write from another thread is outside the job's transaction.**",
-        modes=ATOMIC,
-    ),
-    Documented(
         ("invalidates_cache_on_commit", "returns_value_from_on_commit"),
         ("rows", "results", "callbacks"),
         tuple(STAGES),
@@ -223,11 +213,6 @@ DOCUMENTED = (
         modes=ATOMIC,
     ),
 )
-
-#: What is wrong, by layer and behaviour.
-FAULTS = {
-    ("async", "returns_pydantic_model"): "pydantic=True does not dump a coroutine's result, nor apply its options",
-}
 
 
 def explain(difference: Difference) -> Refused | Documented | Warned | None:

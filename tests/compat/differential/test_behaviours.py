@@ -12,7 +12,7 @@ import pytest
 
 from tests.compat.differential.behaviour import load
 from tests.compat.differential.comparison import compare
-from tests.compat.differential.differences import DOCUMENTED, FAULTS, REFUSED, WARNED, explain
+from tests.compat.differential.differences import DOCUMENTED, REFUSED, WARNED, explain
 from tests.compat.differential.layers import LAYERS
 from tests.compat.differential.stories import PROFILES, Setup, play
 from tests.rigs.workers import ROOT
@@ -24,6 +24,11 @@ ALWAYS = {
     "returns_row_to_hook",
     "returns_sqlmodel_rows",
     "reconnects",
+    "returns_pydantic_model",
+    "writes_from_thread",
+    "writes_before_tenacity_repeats",
+    "has_errors_swallowed_by_decorator",
+    "is_skipped_by_before_start",
     "is_retried_by_before_start",
     # These resemble the jobs that get a warning.
     "retries_any_error",
@@ -37,7 +42,7 @@ def draw(layer):
     seed = os.environ.get("DIFFERENTIAL_SEED", "1")
     profile = PROFILES[(int(seed) + list(LAYERS).index(layer)) % len(PROFILES)]
     names = load(layer, profile).keys()
-    always = (names & ALWAYS) | {name for faulty, name in FAULTS if faulty == layer}
+    always = names & ALWAYS
     sample = random.Random(seed + layer).sample(sorted(names - always), SAMPLE_SIZE)
     return Setup(layer, profile, "bundled"), [*sorted(always), *sample]
 
@@ -58,16 +63,8 @@ def find_unexplained(servers, tmp_path_factory):
 
 @pytest.mark.parametrize("layer", LAYERS)
 def test_jobs_behave_as_plain_tasks(find_unexplained, layer):
-    found = [each for name, some in find_unexplained(layer).items() if (layer, name) not in FAULTS for each in some]
+    found = [each for some in find_unexplained(layer).values() for each in some]
     assert not found, "\n".join(found)
-
-
-@pytest.mark.parametrize(
-    ("layer", "name"),
-    [pytest.param(*case, marks=pytest.mark.xfail(reason=reason, strict=True)) for case, reason in FAULTS.items()],
-)
-def test_job_with_a_known_fault_behaves_as_its_plain_task(find_unexplained, layer, name):
-    assert not find_unexplained(layer)[name]
 
 
 @functools.cache

@@ -113,7 +113,7 @@ def test_direct_call_of_a_task_always_runs_the_step(harness, sessions):
 
 
 @pytest.mark.parametrize("is_job", [False, True])
-def test_task_that_another_calls_as_a_function_is_warned_and_needs_job_id(harness, sessions, caplog, is_job):
+def test_task_that_another_calls_as_a_function_uses_its_callers_fences(harness, sessions, is_job):
     define = partial(harness.job, atomic=False) if is_job else harness.app.task
     answers = []
 
@@ -130,11 +130,9 @@ def test_task_that_another_calls_as_a_function_is_warned_and_needs_job_id(harnes
     inner()
     for _ in range(2):
         outer.apply(("a",), task_id="a")
-    assert (answers, "guards nothing" in caplog.text) == ([True, True, False], False)
     for _ in range(2):
         outer.apply(task_id="b")
-    [warning] = [line for line in caplog.messages if "guards nothing" in line]
-    assert (answers[3:], inner.name in warning, "job_id=" in warning) == ([True, True], True, True)
+    assert answers == [True, True, False, True, False]
 
 
 @pytest.mark.parametrize("kind", ["session", "scoped", "connection", "bound"])

@@ -1,5 +1,7 @@
 """Jobs that share a transaction behave as if each had run alone."""
 
+import re
+
 import pytest
 from sqlalchemy import event, text
 
@@ -116,7 +118,8 @@ def test_commit_listeners_run_once_per_job_around_the_real_commit(place):
         event.listen(session, "after_commit", lambda session: seen.append(stored(place)))
 
     together(place, listen, listen)
-    assert seen == [("01", "01")] * 2
+    assert [(notes, re.sub(r"#callbacks-\d{18}", "+", fences)) for notes, fences in seen] == [("01", "00+11+")] * 2
+    assert stored(place) == ("01", "01")
 
 
 def test_busy_fence_stops_the_task_from_sharing_for_a_while(place):

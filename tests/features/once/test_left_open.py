@@ -136,7 +136,7 @@ def run_to_the_end(site, task, **arguments):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_hook_can_commit_a_whole_step(site, kind):
+def test_whole_step_before_a_hook_that_commits_is_written_once(site, kind):
     assert site.notes(run_to_the_end(site, f"{kind}.hook_commits", is_whole=True)) == ["charge"]
 
 
@@ -145,7 +145,6 @@ def test_hook_that_rolls_back_first_commits_no_fence(site, kind):
     assert site.notes(run_until_fenced(site, f"{kind}.hook_rolls_back")) == ["charge"]
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="Nothing tells it from a hook that commits a whole step")
 @pytest.mark.parametrize("kind", KINDS)
 def test_hook_that_commits_half_a_step_loses_no_write(site, kind):
     assert site.notes(run_to_the_end(site, f"{kind}.hook_commits", is_whole=False)) == ["charge"]

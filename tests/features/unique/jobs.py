@@ -14,7 +14,7 @@ engine = create_engine(harness.database.url, poolclass=NullPool, isolation_level
 @harness.job(name="index", unique="{key}", bind=True)
 def index(self, job: Job, key: str, gate: str = "") -> None:
     """Run until `gate` is open. In the meantime the key is held, and so is a pool process."""
-    with engine.connect() as connection:
+    with job.outside_transaction(), engine.connect() as connection:
         run = {"id": job.id, "key": key, "priority": self.request.delivery_info["priority"]}
         connection.execute(text("INSERT INTO runs (job_id, key, priority) VALUES (:id, :key, :priority)"), run)
         while connection.scalar(text("SELECT true FROM gates WHERE name = :gate"), {"gate": gate}):

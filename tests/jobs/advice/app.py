@@ -14,21 +14,25 @@ from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from harness import Harness, Job, JobTask, Permanent
+from harness import Harness, Job, JobTask, Permanent, Policy
 from tests.jobs.advice.stores import DjangoStore, SessionStore, enter, run, wait
 
 LAYER = os.environ["LAYER"]
+#: The layer `url` has neither `sessions=` nor `database=`.
+DRIVER = "psycopg" if LAYER in ("django", "url") else LAYER
 IS_ASYNC = LAYER == "asyncpg"
 url = make_url(os.environ["DATABASE_URL"])
 engine = create_engine(url.set(drivername="postgresql+psycopg2"))
 if IS_ASYNC:
     sessions = async_sessionmaker(create_async_engine(url.set(drivername="postgresql+asyncpg")), expire_on_commit=False)
 else:
-    sessions = sessionmaker(create_engine(url.set(drivername=f"postgresql+{LAYER.replace('django', 'psycopg')}")))
+    sessions = sessionmaker(create_engine(url.set(drivername=f"postgresql+{DRIVER}")))
 
 app = Celery("advice", broker=os.environ["BROKER_URL"], backend=os.environ["BROKER_URL"])
 app.conf.update(task_default_queue="jobs", task_time_limit=300, worker_prefetch_multiplier=1)
-harness = Harness(app, **({"database": "django"} if LAYER == "django" else {"sessions": sessions}))
+layers = {"django": {"database": "django"}, "url": {}}
+harness = Harness(app, relay_poll=0.1, run_lease=3, **layers.get(LAYER, {"sessions": sessions}))
+AT_ONCE = Policy(stop=tenacity.stop_after_attempt(2), wait=tenacity.wait_fixed(0), reason="tests")
 
 
 def job(program=None, *, decorator=lambda function: function, **options):
@@ -60,7 +64,7 @@ def job(program=None, *, decorator=lambda function: function, **options):
         function = without_async_session if IS_ASYNC else without_session
     else:
         function = with_async_session if IS_ASYNC else with_session
-    options = {"max_retries": 2, "default_retry_delay": 0, **options}
+    options = {"max_retries": 2, "default_retry_delay": 0, "policy": AT_ONCE, **options}
     return harness.job(name=program.__name__, bind=True, **options)(decorator(function))
 
 

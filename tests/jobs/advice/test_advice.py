@@ -1,66 +1,20 @@
 """A job that one transaction surprises gets one warning, whose advice works. A correct job gets none."""
 
-from dataclasses import dataclass
+import re
 
 import pytest
-from celery import Celery
 
-from tests.compat.differential.rig import Deployment, deploy
+from tests.jobs.advice.site import open_site
 from tests.rigs.advice import find_advice
-from tests.rigs.workers import ForkedWorker, until
+from tests.rigs.workers import until
 
 WAIT_ADVICE = "send it inside `with harness.send_immediately():`, or use a chain"
 
 
-@dataclass
-class Site:
-    deployment: Deployment
-    worker: ForkedWorker
-    producer: Celery
-    layer: str
-
-    def sql(self, statement, key):
-        return [value for (value,) in self.deployment.state.sql(statement, key=key)]
-
-    def send(self, name):
-        """Give a job a status row, and send it under its name as the ID."""
-        self.sql("INSERT INTO statuses (key, state) VALUES (:key, 'pending') RETURNING key", name)
-        self.producer.send_task(name, task_id=name)
-
-    def run(self, name):
-        self.send(name)
-        return self.wait_for(name)
-
-    def wait_for(self, key):
-        ended = "SELECT state FROM core.processed_jobs WHERE job_id = :key AND state IN ('done', 'dead')"
-        return until(lambda: self.sql(ended, key), 120)[0]
-
-    def read_status(self, key):
-        return self.sql("SELECT state FROM statuses WHERE key = :key", key)[0]
-
-    def read_rows(self, key):
-        return self.sql("SELECT note FROM rows WHERE key = :key ORDER BY id", key)
-
-    def read_error(self, key):
-        return self.deployment.state.letter(key).error_message
-
-    def list_warnings(self, name):
-        """Return the kinds of the job's warnings. Each of the two pool processes may log its own."""
-        kinds = [kind for job, kind in find_advice(self.worker.text()) if job == name]
-        assert len(kinds) <= 2
-        return sorted(set(kinds))
-
-
 @pytest.fixture(scope="module", params=["django", "psycopg2", "psycopg", "asyncpg"])
 def site(request, servers, tmp_path_factory):
-    with deploy(servers, tmp_path_factory.mktemp("advice")) as site, Celery(set_as_current=False) as producer:
-        producer.conf.update(broker_url=site.redis_url, task_default_queue="jobs")
-        environment = {"LAYER": request.param, "DATABASE_URL": site.database}
-        if request.param == "django":
-            environment["DJANGO_SETTINGS_MODULE"] = "tests.compat.differential.django_settings"
-        worker = site.make_worker(f"{__package__}.app", environment, ["--concurrency", "2"])
-        worker.start()
-        yield Site(site, worker, producer, request.param)
+    with open_site(servers, tmp_path_factory.mktemp("advice"), request.param) as site:
+        yield site
 
 
 @pytest.mark.parametrize(
@@ -98,10 +52,16 @@ def test_log_row_outside_the_transaction_is_kept(site):
     assert (site.read_rows(name), site.list_warnings(name)) == (["failed"], [])
 
 
-def test_retry_after_a_committed_write_gets_a_warning(site):
-    name = "logs_attempt"
-    assert site.run(name) == "done"
-    assert (site.read_rows(name), site.list_warnings(name)) == (["200"], ["attempt write"])
+@pytest.mark.parametrize("name", ["logs_attempt", "retries_after_get_or_create"])
+def test_retry_that_would_undo_a_commit_is_refused(site, name):
+    """Django has no `commit()` to show that its write should stay."""
+    if site.layer != "django":
+        assert (site.run(name), site.read_rows(name)) == ("dead", [])
+        assert re.search(r"checkpoint\(\).*atomic=False.*NotReady", site.read_error(name))
+    elif name == "logs_attempt":
+        assert (site.run(name), site.read_rows(name), site.list_warnings(name)) == ("done", ["200"], ["attempt write"])
+    else:
+        assert (site.run(name), site.read_rows(name), site.list_warnings(name)) == ("done", ["order"], [])
 
 
 def test_non_atomic_job_keeps_each_attempt_and_guards_its_other_writes(site):
@@ -136,10 +96,11 @@ def test_locked_row_cannot_be_written_outside_the_transaction(site):
     assert (site.wait_for(name), site.read_status(name)) == ("dead", "pending")
 
 
-@pytest.mark.parametrize("name", ["writes_before_repeat", "adds_before_repeat"])
-def test_decorator_that_repeats_a_write_gets_a_warning(site, name):
-    assert (site.run(name), site.read_rows(name)) == ("done", ["order", "order"])
-    assert site.list_warnings(name) == ["repeated call"]
+@pytest.mark.parametrize("name", ["writes_before_repeat", "adds_before_repeat", "repeats_get_or_create"])
+def test_decorator_that_repeats_a_write_fails_the_attempt(site, name):
+    assert (site.run(name), site.read_rows(name)) == ("done", ["order"])
+    site.worker.wait_for_log(f"completed job_id={name} ")
+    assert re.search(rf"completed job_id={name} .*attempt=2", site.worker.text())
 
 
 @pytest.mark.parametrize("name", ["repeats_in_savepoint", "retries_without_decorator"])
@@ -184,8 +145,6 @@ def test_sender_is_warned_once_of_an_id_that_the_worker_rejects(site, name, endi
         ("fails_after_writing", "dead", "pending", []),
         ("fails_after_get_or_create", "dead", "pending", []),
         ("fails_otherwise_after_creating", "dead", "pending", []),
-        ("retries_after_get_or_create", "done", "pending", ["order"]),
-        ("repeats_get_or_create", "done", "pending", ["order"]),
         ("repeats_before_writing", "done", "pending", ["order"]),
         ("reads_while_failing", "dead", "pending", []),
         ("changes_no_row_while_failing", "dead", "pending", []),

@@ -27,7 +27,7 @@ def first(session: Session, job: Job, die: str = "", fail: int = 0) -> None:
 
 @harness.job(name="dual", policy=quick)
 def dual(session: Session, job: Job, times: int = 2) -> None:
-    """Send jobs outside the transaction (a dual write)."""
+    """Send jobs, which is a dual write if `harness_send_on_commit` is off."""
     for _ in range(times):
         credit.delay(points=1)
     effect(session, job)

@@ -118,9 +118,7 @@ def test_jobs_helper_shares_its_transaction_with_the_apps_sessions(harness, stat
 def test_worker_sends_each_message_once(sender, start_worker, state):
     for _ in range(40):
         sender.send_task("dual")
-    worker = start_worker(
-        options=["-I", "tests.jobs.enqueue.jobs"], harness_send_on_commit=True, worker_prefetch_multiplier=16
-    )
+    worker = start_worker(options=["-I", "tests.jobs.enqueue.jobs"], worker_prefetch_multiplier=16)
     until(lambda: len(state.sql("SELECT FROM ledger")) >= 120 and not state.sql("SELECT FROM core.inbox"), 90)
     assert state.sql("SELECT count(*), count(DISTINCT job_id) FROM ledger") == [(120, 120)]
     assert state.sql("SELECT last_value >= 80 FROM core.inbox_id_seq") == [(True,)]

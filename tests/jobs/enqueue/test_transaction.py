@@ -136,12 +136,13 @@ def test_worker_runs_jobs_enqueued_from_sql(
 
 
 @on_one_broker
-def test_delay_in_a_handler_warns_once(
-    worker: Worker,
+def test_delay_in_a_handler_warns_once_without_send_on_commit(
+    start_worker: Callable[..., Worker],
     shop: Shop,
     state: State,
     ids: Callable[[str], str],
 ) -> None:
+    worker = start_worker(options=JOBS, harness_send_on_commit=False)
     jobs = [ids(f"dual {n}") for n in range(6)]
     with shop.begin() as session:
         for job in jobs:

@@ -33,6 +33,8 @@ def test_immediate_retry_saves_the_object_that_its_hook_has_committed(shop):
     assert finish(shop, "finish", deadlock=True) == ["running, done"]
 
 
-@pytest.mark.xfail(strict=True, reason="The decoder leaves the session in a transaction, so the job sets it aside.")
-def test_handler_saves_the_object_that_the_decoder_has_loaded(shop):
-    assert finish(shop, "finish_unstarted") == ["new, done"]
+def test_change_to_the_object_that_the_decoder_has_loaded_is_refused(shop):
+    [(key,)] = shop.state.sql("INSERT INTO ledger (job_id, note) VALUES ('decoded', 'new') RETURNING id")
+    job_id = shop.harness.app.send_task("finish_unstarted", [{"__type__": "entry", "__value__": key}, False]).id
+    assert shop.wait_for_outcomes(job_id, 1) == ["dead"]
+    assert ("merge()" in shop.state.letter(job_id).error_message, shop.notes("decoded")) == (True, ["new"])

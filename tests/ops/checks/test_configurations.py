@@ -62,12 +62,6 @@ def refused(harness: Any) -> None:
 async def never_awaited(*args: Any, **kwargs: Any) -> None: ...
 
 
-def async_dumping_job(harness):
-    async def other() -> None: ...
-
-    harness.job(name="other", shared=False, pydantic=True, pydantic_dump_kwargs={"exclude": {"card"}})(other)
-
-
 def async_plain_task(harness: Any) -> None:
     harness.app.task(name="other", shared=False)(never_awaited)
 
@@ -115,7 +109,6 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("fence-ttl", "broken", "memory", {}, job(policy=DAYS, remember=864_000), "kept for 10 days, 0:00:00 (remember="),
     ("unprotected-writes", "warning", "memory", {}, job(), "This job takes no Session: other."),
     ("not-awaited", "warning", "memory", {}, job(on_failure=never_awaited), "on_failure is an async function in other"),
-    ("async-dump-options", "warning", "memory", {}, async_dumping_job, "The async job other has pydantic_dump_kwargs"),
     ("not-awaited", "warning", "memory", {}, async_plain_task, "The plain task other is an async function"),
     ("acks-late", "corrected", "memory", {}, job(acks_late=False), "Job other is defined with acks_late=False"),
     ("acks-late", "corrected", "memory", {}, job(reject_on_worker_lost=False), "reject_on_worker_lost=False"),

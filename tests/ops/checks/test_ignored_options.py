@@ -6,7 +6,6 @@ from celery import Celery, Task
 
 from harness import Harness, Limit, Policy, Unique, backoff
 from harness.jobs.options.option import warn_once
-from harness.ops.checks.coroutines import async_dump_options
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.jobs import ignored_options
 from harness.ops.checks.run import run_check
@@ -119,19 +118,3 @@ def test_delay_that_may_apply_or_is_inherited_is_not_reported(caplog, options):
 def test_backoff_of_a_job_that_can_retry_is_reported(options, fix):
     [warning] = find(True, retry_backoff=True, **options)
     assert fix in warning
-
-
-@pytest.mark.parametrize("bind", [False, True])
-def test_dump_options_are_reported_only_for_an_async_job_that_has_some(bind):
-    def plain(*_) -> None: ...
-
-    async def awaited(*_) -> None: ...
-
-    with Celery("shop", broker="memory://", set_as_current=False) as app:
-        harness = Harness(app, database_url="postgresql://127.0.0.1:1/unused")
-        options = {"pydantic": True, "bind": bind, "shared": False}
-        for name, handler in {"plain": plain, "awaited": awaited}.items():
-            harness.job(name=name, pydantic_dump_kwargs={"exclude": {"card"}}, **options)(handler)
-        harness.job(name="default", **options)(awaited)
-        findings = run_check(async_dump_options, Facts(harness, harness.settings))
-    assert [finding.what for finding in findings] == ["The async job awaited has pydantic_dump_kwargs."]

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import make_url
 
 from harness.core.message import job_key
-from harness.delivery.callback_failures import SUFFIX
+from harness.core.reasons import AFTER_COMMIT as SUFFIX
 from harness.ops.letters.edit import edit
 from harness.schema.migrations import grants
 from tests.ops.cli.conftest import Shell

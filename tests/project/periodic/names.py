@@ -17,7 +17,7 @@ FOR_AN_ITEM = """
     probe progress read_dead_letter read_leases read_merged read_waiting reap_run receive receive_known record_run
     redelivery refund_limits register_unique rejection release release_leases rename rerun reserve_limits
     resolve_acknowledgement screen_unique second_connection send settle supersede surface take_over task_profiles
-    read_fence read_late_result settle_result
+    callbacks_done callbacks_skipped read_fence read_late_result settle_result
     forget_batch hashed_fence head_start replay undo_start unique_finished unique_turn unsent_step verdict yield_fence
 """
 #: For a call of the application or an operator, or when a process starts or stops.

@@ -76,6 +76,17 @@ def run(harness):
 
 
 @pytest.fixture
+def refuse(run):
+    """Run a function as a job that must fail for a task which it has left."""
+
+    def expect_refusal(function, **options):
+        with pytest.raises(TransactionRefused, match="Await every task that you start"):
+            run(function, **options)
+
+    return expect_refusal
+
+
+@pytest.fixture
 def notes(state):
     return lambda: [row.note for row in state.sql("SELECT note FROM ledger ORDER BY id")]
 
@@ -140,7 +151,7 @@ async def identify_loop():
     return id(asyncio.get_running_loop())
 
 
-def test_task_of_a_library_cannot_commit_half_a_block(run, installed, notes):
+def test_task_of_a_library_cannot_commit_half_a_block(refuse, installed, notes):
     async def handler(session: AsyncSession):
         debited = asyncio.Event()
 
@@ -154,12 +165,12 @@ def test_task_of_a_library_cannot_commit_half_a_block(run, installed, notes):
         installed.start(transfer)
         await debited.wait()
 
-    run(handler)
-    assert notes() == ["handler"]
+    refuse(handler)
+    assert notes() == []
 
 
 @pytest.mark.parametrize("write", ["add", "execute"])
-def test_task_cannot_begin_to_write_after_the_handler(run, installed, notes, caplog, write):
+def test_task_cannot_begin_to_write_after_the_handler(refuse, installed, notes, caplog, write):
     async def handler(session: AsyncSession):
         async def transfer():
             if write == "add":
@@ -171,15 +182,15 @@ def test_task_cannot_begin_to_write_after_the_handler(run, installed, notes, cap
         await session.execute(text("INSERT INTO ledger (note) VALUES ('handler')"))
         installed.start(transfer)
 
-    run(handler)
-    assert notes() == ["handler"]
+    refuse(handler)
+    assert notes() == []
     assert isinstance(installed.tasks[0].exception(), UsageError)
     assert "used the database" in caplog.text
 
 
 @pytest.mark.parametrize("change", ["assign", "delete"])
 @pytest.mark.parametrize("is_decorated", [False, True])
-def test_task_cannot_change_a_model_after_the_handler(run, notes, change, is_decorated):
+def test_task_cannot_change_a_model_after_the_handler(refuse, notes, change, is_decorated):
     tasks = []
 
     async def assign(entry):
@@ -191,12 +202,12 @@ def test_task_cannot_change_a_model_after_the_handler(run, notes, change, is_dec
         await session.flush()
         tasks.append(asyncio.create_task(assign(entry) if change == "assign" else session.delete(entry)))
 
-    run(followed_by(AsyncMock())(handler) if is_decorated else handler)
-    assert notes() == ["handler"]
+    refuse(followed_by(AsyncMock())(handler) if is_decorated else handler)
+    assert notes() == []
 
 
 @pytest.mark.parametrize("wrap", [lambda it: lambda: it, lambda it: lambda it=it: it], ids=["closure", "default"])
-def test_task_cannot_change_a_model_through_a_lambda(run, notes, caplog, wrap):
+def test_task_cannot_change_a_model_through_a_lambda(refuse, notes, wrap):
     tasks = []
 
     async def assign(get_entry):
@@ -208,9 +219,8 @@ def test_task_cannot_change_a_model_through_a_lambda(run, notes, caplog, wrap):
         await session.flush()
         tasks.append(asyncio.create_task(assign(wrap(entry))))
 
-    run(handler)
-    assert notes() == ["handler"]
-    assert "Await every task that you start" in caplog.text
+    refuse(handler)
+    assert notes() == []
 
 
 def test_installed_helper_catches_the_limit_through_its_module(run, installed, expire_limit):
@@ -221,7 +231,7 @@ def test_installed_helper_catches_the_limit_through_its_module(run, installed, e
     assert run(handler) == "caught"
 
 
-def test_flush_inside_a_decorator_does_not_start_an_abandoned_task(run, installed, notes):
+def test_flush_inside_a_decorator_does_not_start_an_abandoned_task(refuse, installed, notes):
     async def transfer():
         SESSION.get().add(Entry(note="debit"))
         await asyncio.Event().wait()
@@ -232,19 +242,19 @@ def test_flush_inside_a_decorator_does_not_start_an_abandoned_task(run, installe
         session.add(Entry(note="handler"))
         installed.start(transfer)
 
-    run(handler)
-    assert notes() == ["handler"]
+    refuse(handler)
+    assert notes() == []
     assert isinstance(installed.tasks[0].exception(), UsageError)
 
 
-def test_task_cannot_roll_back_the_handlers_writes_after_it(run, installed, notes):
+def test_task_cannot_roll_back_the_handlers_writes_after_it(refuse, installed, notes):
     async def handler(session: AsyncSession):
         SESSION.set(session)
         session.add(Entry(note="handler"))
         installed.start(lambda: SESSION.get().rollback())
 
-    run(handler, defer_commits=True)
-    assert notes() == ["handler"]
+    refuse(handler, defer_commits=True)
+    assert notes() == []
     assert isinstance(installed.tasks[0].exception(), UsageError)
 
 
@@ -365,7 +375,7 @@ class KeepsState(Writer):
 
 
 @pytest.mark.parametrize("kind", [AsksTask, AsksProperty, ForgetsTask, ForgetsInCallback, KeepsState])
-def test_task_that_restarts_on_demand_writes_in_each_jobs_transaction(harness, notes, monkeypatch, kind):
+def test_task_that_restarts_on_demand_must_be_cancelled_by_its_job(harness, notes, monkeypatch, kind):
     monkeypatch.setattr(SERVICE, "writer", kind(), raising=False)
 
     @harness.job(shared=False)
@@ -374,8 +384,12 @@ def test_task_that_restarts_on_demand_writes_in_each_jobs_transaction(harness, n
         SERVICE.writer.prepare()
         SERVICE.writer.queue.put_nowait(note)
         await asyncio.wait_for(SERVICE.writer.queue.join(), 30)
+        for task in asyncio.all_tasks() - {asyncio.current_task()} if note else ():
+            task.cancel()
 
-    for note in ("", "second", "third"):
+    with pytest.raises(TransactionRefused, match="had to be cancelled"):
+        write.apply([""], throw=True)
+    for note in ("second", "third"):
         write.apply([note], throw=True)
     assert notes() == ["second", "third"]
 
@@ -421,17 +435,17 @@ async def leave_open_block(session, installed):
 
 
 @pytest.mark.parametrize(("ending", "defer_commits"), [("close", False), ("close", True), ("commit", True)])
-def test_decorator_that_ends_the_session_keeps_only_whole_blocks(run, installed, notes, ending, defer_commits):
+def test_decorator_that_ends_the_session_commits_no_half_block(refuse, installed, notes, ending, defer_commits):
     @followed_by(lambda session: getattr(session, ending)())
     async def handler(session: AsyncSession):
         await leave_open_block(session, installed)
         return session
 
-    run(handler, defer_commits=defer_commits)
-    assert notes() == ["handler"]
+    refuse(handler, defer_commits=defer_commits)
+    assert notes() == []
 
 
-def test_decorator_with_a_begin_block_keeps_only_whole_blocks(run, installed, notes):
+def test_decorator_with_a_begin_block_commits_no_half_block(refuse, installed, notes):
     async def handler(session: AsyncSession):
         await leave_open_block(session, installed)
 
@@ -440,8 +454,8 @@ def test_decorator_with_a_begin_block_keeps_only_whole_blocks(run, installed, no
         async with session, session.begin():
             await handler(session)
 
-    run(in_block, defer_commits=True)
-    assert notes() == ["handler"]
+    refuse(in_block, defer_commits=True)
+    assert notes() == []
 
 
 @pytest.mark.usefixtures("harness")  # which closes the loop
@@ -638,8 +652,8 @@ def test_task_that_the_handler_has_cancelled_finishes_its_cleanup(run, notes):
     assert notes() == ["released"]
 
 
-def test_installed_application_is_not_taken_for_a_library(run, installed):
-    run(installed.leave_heartbeat)
+def test_installed_application_is_not_taken_for_a_library(refuse, installed):
+    refuse(installed.leave_heartbeat)
     assert installed.tasks[0].cancelled()
 
 

@@ -16,7 +16,6 @@ LEFTOVERS = (
     "ends_with_buffered_write",
     "ends_with_thread",
     "ends_with_executor_call",
-    "leaves_heartbeat",
     "decorator_owns_task_group",
     "decorator_gathers",
     "base_class_passes_on",
@@ -79,6 +78,11 @@ class Patterns:
 
     def test_job_delivers_what_a_plain_task_delivers(self, site, pattern, kind):
         assert site.complete(f"{pattern}-plain") == site.complete(f"{pattern}-{kind}") == RUNS
+
+    def test_task_that_has_to_be_cancelled_cleans_up_and_fails_its_job(self, site, kind):
+        letter = site.run(f"leaves_heartbeat-{kind}", key := uuid4().hex)
+        assert "Heartbeat.beat(), which had to be cancelled" in letter.error_message
+        assert site.count(key) == 1
 
     @pytest.mark.parametrize("name", ["catches_limit", "catches_limit_around_task_group", "catches_limit_in_driver"])
     def test_job_that_catches_its_soft_limit_commits(self, site, name, kind):

@@ -641,7 +641,7 @@ def interrupted_cleanup_of_a_cancelled_task_is_logged():
 
 
 @check
-def abandoned_task_cannot_begin_to_write():
+def abandoned_task_fails_its_job():
     tasks, sent = [], []
 
     async def transfer():
@@ -659,8 +659,9 @@ def abandoned_task_cannot_begin_to_write():
         await Row.objects.acreate(note="handler")
         tasks.extend(map(asyncio.create_task, [transfer(), notify(), Row.objects.acreate(note="audit")]))
 
-    abandon.apply(throw=True)
-    assert notes() == ["audit", "cleanup", "handler", "old"]
+    with pytest.raises(TransactionRefused, match="had to be cancelled"):
+        abandon.apply(throw=True)
+    assert notes() == ["old"]
     assert sent == ["receipt"]
 
 
@@ -821,16 +822,14 @@ def writes_after_a_lock_elsewhere(job):
 
 
 @case
-def threads_lock_and_change_other_rows(job):
-    def add_one(_):
+def threads_lock_other_rows(job):
+    def lock(_):
         with atomic():
-            row = Row.objects.select_for_update().get(job_id="old")
-            row.task += "+"
-            row.save()
+            Row.objects.select_for_update().get(job_id="old")
         return notes(job_id="old")
 
     Row.objects.create(note="new")
-    seen.extend(in_threads(add_one, range(10)))
+    seen.extend(in_threads(lock, range(10)))
 
 
 @case
@@ -850,7 +849,7 @@ def threads_update_new_rows(job):
 @case
 def threads_wait_for_changed_rows(job):
     Row.objects.update(note="running")
-    in_threads(lambda _: Row.objects.update(note="done"), [1])
+    in_threads(atomic(lambda _: list(Row.objects.select_for_update())), [1])
 
 
 # job.outside_transaction()

@@ -30,7 +30,7 @@ REJECTED = {
     "reads_copied_row_elsewhere": STALE,
     "writes_under_a_lock_elsewhere": r"django_cases.py:\d+ released an advisory lock",
     "threads_read_new_rows": STALE,
-    "threads_update_new_rows": "used rows in another thread",
+    "threads_update_new_rows": "wrote from another thread",
     "threads_wait_for_changed_rows": "used rows in another thread",
     "outside_rolls_back_a_change_to_the_jobs_rows": "was rolled back after",
 }

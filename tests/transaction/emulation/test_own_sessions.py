@@ -175,7 +175,6 @@ def uses_other_rows_in_a_thread(shop):
     def work():
         with shop.Session.begin() as session:
             shop.seen.append(session.scalar(text("SELECT count(*) FROM notes WHERE text = :text"), {"text": "b"}))
-            session.add(Note(text="b"))
 
     writes(shop)
     with ThreadPoolExecutor() as threads:
@@ -403,7 +402,7 @@ def test_thread_cannot_silently_miss_the_rows_of_the_job(make_shop, statement):
 
     with ThreadPoolExecutor(1) as threads:
         threads.submit(list).result()  # its thread predates the job
-        with pytest.raises(TransactionRefused, match=r"cannot see.*atomic=False"):
+        with pytest.raises(TransactionRefused, match=r"(cannot see|wrote from another thread).*atomic=False"):
             make_shop().apply(body)
 
 

@@ -135,12 +135,12 @@ def test_hook_may_commit_what_a_failed_job_has_left_in_another_session(shop):
     until(lambda: shop.notes(job_id) == ["failed"])
 
 
-def test_session_that_a_plain_task_has_opened_is_left_to_it_with_a_warning(shop):
+def test_job_may_not_add_to_a_session_that_a_plain_task_has_opened(shop):
     shop.call("opens_elsewhere")
     job_id = shop.run("adds_elsewhere")
     shop.call("commits_elsewhere")
-    assert (shop.state.letter(job_id), shop.notes(job_id)) == (None, ["a"])
-    assert shop.has_logged("whose transaction began outside the job")
+    assert "began before the job" in shop.state.letter(job_id).error_message
+    assert shop.notes(job_id) == []
 
 
 def test_callback_follows_a_job_that_has_committed_early(shop):

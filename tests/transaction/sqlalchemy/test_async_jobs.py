@@ -52,7 +52,8 @@ def test_background_task_is_cancelled_when_the_job_ends(harness):
     async def run():
         tasks.append(asyncio.create_task(asyncio.Event().wait()))
 
-    run.apply(throw=True)
+    with pytest.raises(UsageError, match="had to be cancelled"):
+        run.apply(throw=True)
     assert tasks[0].cancelled()
 
 

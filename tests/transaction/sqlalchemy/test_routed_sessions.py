@@ -1,11 +1,11 @@
-"""A write that the job's session sends to another database commits, or fails the job."""
+"""A write that the job's session sends to another database behind `once()` commits, or fails the job."""
 
 import asyncio
 from contextlib import ExitStack, closing, suppress
 from uuid import uuid4
 
 import pytest
-from celery import Celery
+from celery import Celery, current_task
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from flask_sqlalchemy.session import Session as FlaskSession
@@ -92,23 +92,36 @@ class Shop:
 
 
 @pytest.fixture
-def shop(database, empty_database):
-    run_sql(empty_database, SCHEMA)
-    made = Shop(database, empty_database)
+def shop(database, servers):
+    tenant = servers.databases().make()
+    run_sql(tenant, SCHEMA)
+    made = Shop(database, tenant)
     with made.cleanup:
         yield made
+    servers.databases().drop(tenant)
+
+
+def guard(session, **route):
+    connection = session.connection(
+        bind_arguments={"shard_id": "tenant"} if hasattr(session, "shard_chooser") else route
+    )
+    if connection.dialect.name == "postgresql":
+        current_task.harness.once(connection, uuid4().hex)
 
 
 def executes(session: Session):
+    guard(session)
     session.execute(INSERT)
 
 
 def flushes(session: Session):
+    guard(session)
     session.add(Note(id=1))
     session.flush()
 
 
 def adds(session: Session):
+    guard(session)
     session.add(Note(id=1))
 
 
@@ -118,29 +131,34 @@ def writes_outside(session: Session, job: Job):
 
 
 def recovers(session: Session):
+    guard(session)
     session.execute(INSERT)
     with suppress(DBAPIError), session.begin_nested():
         session.execute(INSERT)
 
 
 def swallows(session: Session):
+    guard(session)
     session.execute(INSERT)
     with suppress(DBAPIError):
         session.execute(INSERT)
 
 
 def swallows_after_function(session: Session):
+    guard(session)
     session.execute(text("SELECT add_note()"))
     with suppress(DBAPIError):
         session.execute(INSERT)
 
 
 def closes(session: Session):
+    guard(session)
     session.execute(INSERT)
     session.close()
 
 
 def rolls_back_after_flush(session: Session):
+    guard(session)
     session.execute(INSERT)
     try:
         flushes(session)
@@ -150,10 +168,19 @@ def rolls_back_after_flush(session: Session):
 
 @pytest.mark.parametrize("handler", [executes, flushes, adds])
 @pytest.mark.parametrize("kind", SESSIONS)
-def test_routed_write_commits_with_a_warning(shop, caplog, kind, handler):
+def test_routed_write_commits(shop, kind, handler):
     shop.apply(handler, sessions=shop.route(kind))
     assert shop.count() == (1, 1)
-    assert "a retry would repeat the write" in caplog.text
+
+
+@pytest.mark.parametrize("kind", SESSIONS)
+def test_routed_write_without_once_is_refused(shop, kind):
+    def write(session: Session):
+        session.add(Note(id=1))
+
+    with pytest.raises(TransactionRefused, match=r"another database.*once\(\)"):
+        shop.apply(write, sessions=shop.route(kind))
+    assert shop.count() == (0, 0)
 
 
 @pytest.mark.parametrize("handler", [writes_outside, recovers])
@@ -209,7 +236,8 @@ def test_unrelated_routing_session_that_is_left_open_fails_the_job(shop):
 @pytest.mark.parametrize("setting", ["sessions", "database_url"])
 def test_bind_arguments_commit_before_the_fence(shop, setting):
     def write(session: Session):
-        session.execute(text(f"INSERT INTO notes VALUES {rows}"), bind_arguments={"bind": connect(shop.tenant)})
+        guard(session, bind=(engine := connect(shop.tenant)))
+        session.execute(text(f"INSERT INTO notes VALUES {rows}"), bind_arguments={"bind": engine})
 
     settings = {setting: connect(shop.home) if setting == "sessions" else shop.home}
     rows = "(1, 7), (2, 7)"  # fails only at the commit
