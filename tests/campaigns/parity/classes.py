@@ -60,15 +60,12 @@ DIFFERENCES = [
     Difference(
         "Exchanges",
         "A sender routes by the bindings in its own `task_queues` and those declared on its connection. Other queues "
-        "get no copy, and if none matches, `publish()` raises `NoRoute`. A declared fanout exchange never raises, and "
-        "also reaches the service's connected consumers. If the worker lacks the binding, `delivery_info` names the "
-        "queue instead",
+        "get no copy, and if none matches, `publish()` raises `NoRoute`, except for a declared fanout exchange",
     ),
     Difference(
         "Order in a backlog",
         "A queue is not first in, first out. Its plain tasks keep their order within a priority and tenant, but take "
-        "turns with its jobs, and the jobs of different tasks take turns too. The kind with the smaller backlog "
-        "therefore waits less",
+        "turns with its jobs, and the jobs of different tasks take turns too",
     ),
     Difference(
         "Queue names",
@@ -142,7 +139,7 @@ DIFFERENCES = [
         "A frozen server",
         "A sender waits 10 seconds, or as long as the transport option `socket_timeout` says. It then resends on a "
         "new connection, and raises `OperationalError` when its retries are used up. As on Redis, a plain task runs "
-        "twice if its first send had arrived after all. A `group` is resent in batches of up to 500 tasks",
+        "twice if its first send had arrived after all.",
         expand(redis="socket_timeout"),
     ),
     Difference(
@@ -157,8 +154,7 @@ DIFFERENCES = [
     Difference("Flower", "Its Broker page cannot read the queues. The console shows their depths"),
     Difference(
         "Many workers on one queue",
-        "The workers take turns to look for new messages, 20 ms each. A busy worker skips its turn, so a message may "
-        "wait up to one second for an idle worker",
+        "The workers take turns to look for new messages, so a message may wait up to one second for an idle worker",
     ),
     Difference(
         "A transaction pooler",
@@ -172,8 +168,7 @@ DIFFERENCES = [
     Difference("The solo pool", "It blocks until an early acknowledgement has committed, even during an outage"),
     Difference(
         "The gevent pool",
-        "As with any query through psycopg2, a task's send blocks the other greenlets, also during an outage. Celery "
-        "listens for remote control on a connection of its own, so the worker holds one more",
+        "As with any query through psycopg2, a task's send blocks the other greenlets, also during an outage",
     ),
     Difference("Gossip", "It is off, so there are no elections", expand(worker="without_gossip", control="election")),
 ]
