@@ -13,7 +13,7 @@ class TypedNumber(Decimal):
     __slots__ = ()
 
 
-class _Probe(float):
+class _WatchedFloat(float):
     """A float that notices when it is read as text, which is how pydantic converts one to a `Decimal`."""
 
     def __init__(self, number: TypedNumber) -> None:
@@ -39,8 +39,8 @@ def _parse_exactly(word: str) -> TypedNumber:
 
 def settle_numbers(arguments: Any, validate: Callable[[Any], object]) -> Any:
     """Replace each `TypedNumber` with a `Decimal` if `validate` converts it to one, and otherwise with a float."""
-    probes: dict[int, _Probe] = {}
-    trial = _replace(arguments, lambda number: probes.setdefault(id(number), _Probe(number)))
+    probes: dict[int, _WatchedFloat] = {}
+    trial = _replace(arguments, lambda number: probes.setdefault(id(number), _WatchedFloat(number)))
     if not probes:
         return arguments
     with suppress(Exception):  # the caller validates the result, and reports what is wrong with it

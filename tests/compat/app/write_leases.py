@@ -15,7 +15,7 @@ import shop
 from sqlalchemy import text
 
 # The recorded leases last until a test ends them.
-os.environ |= {"HARNESS_RUN_LEASE": "3600", "SHOP_GATES": os.getcwd()}
+os.environ |= {"SHOP_GATES": os.getcwd()}
 harness, gates = leased_shop.build_from_environment(), leased_shop.Gates(os.getcwd())
 client = leased_shop.Client(harness)
 job_ids = []
