@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from harness.core.errors import TransactionRefused
-from harness.transaction.changes import Call
+from harness.transaction.changes import WrappedCall
 from harness.transaction.observer import get_observer
 from harness.transaction.transaction import JobTransaction
 
@@ -20,7 +20,7 @@ def follow_call(transaction: JobTransaction) -> Iterator[None]:
     """Record what the block writes, and keep that record if it raises."""
     changes = transaction.changes
     changes.forget_errors()
-    call = Call(transaction.list_unflushed())
+    call = WrappedCall(transaction.list_unflushed())
     statements = transaction.guard.seen.statements
     changes.calls.append(call)
     try:

@@ -43,7 +43,7 @@ def has_written(cursor: Any, sql: str) -> bool:
 
 
 @dataclass(eq=False, slots=True)
-class Call:
+class WrappedCall:
     """One call of a handler by a decorator or base class, which may catch its error.
 
     Attributes:
@@ -85,7 +85,7 @@ class Changes:
     _is_earlier: _Recognizer | None = None
 
     def __init__(self) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[WrappedCall] = []
         self._savepoints: dict[str, int] = {}
 
     def restart(self) -> None:

@@ -52,7 +52,7 @@ def _check_unknown(errors: ErrorMatchers | None, definition: Definition) -> None
 
 
 @dataclass(frozen=True, slots=True)
-class _Doubt:
+class _UnknownErrors:
     """Tells whether an error leaves it open if the call has taken effect. The fields are the job's own statements."""
 
     unknown: ErrorMatchers | None
@@ -86,7 +86,7 @@ def _build_external(effects: str, definition: Definition) -> dict[str, Any]:
     unknown = definition.values["unknown"]
     limit = float(definition.job.time_limit or 0)
     margin = float(definition.values["claim_margin"])
-    return {"external": External(limit, margin, unknown or (), _Doubt(unknown, _list_safe_errors(definition)))}
+    return {"external": External(limit, margin, unknown or (), _UnknownErrors(unknown, _list_safe_errors(definition)))}
 
 
 class _CheckedLater(Option):

@@ -144,7 +144,8 @@ class Attempt:
         write(self.session, self.id, case.name, "effect")
         if self.session is not None and case.has("send_on_commit"):
             companion.delay(case.name, f"sent by {self.id}")
-        if self.session is not None and case.has("defer_commits") and STACK.adapter != "django":
+        will_retry = case.event == "self_retry" and self.number == 1  # which may not follow a commit()
+        if self.session is not None and case.has("defer_commits") and STACK.adapter != "django" and not will_retry:
             self.session.commit()
         if job and case.has("status"):
             job.progress(1, 2)

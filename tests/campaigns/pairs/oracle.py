@@ -86,7 +86,8 @@ def expect(history: History, job_id: str) -> set[str]:
     if case.has("effects") and (was_killed or event == "soft_timeout"):
         return {"outcome_unknown"}
     if event in ("error", "checkpoint", "exhausted", "outage"):
-        finals = {"outcome_unknown"} if case.has("unknown") else set()
+        is_in_doubt = case.has("unknown") or (case.has("effects") and not case.has("permanent"))
+        finals = {"outcome_unknown"} if is_in_doubt else set()
         finals |= {"permanent"} if case.has("permanent", "retry") else set()
         if finals:
             return finals if history.list_runs(id=job_id, how="Down") else {"done"}

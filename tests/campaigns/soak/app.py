@@ -53,7 +53,7 @@ def keyed(session: Session, job: Job, key: str, number: int, how: str = "") -> N
         raise Permanent("this can never work")
 
 
-@harness.job(name="outside", policy=quick, effects="external", time_limit=6, claim_margin=2)
+@harness.job(name="outside", policy=quick, effects="external", retry=ValueError, time_limit=6, claim_margin=2)
 def call_outside(session: Session, job: Job, how: str = "") -> None:
     if how == "transient" and job.attempt == 1:
         raise ValueError("the remote service is busy and did nothing")
