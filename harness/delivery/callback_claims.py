@@ -10,6 +10,7 @@ from functools import cache
 
 from sqlalchemy.orm import Session
 
+from harness.core.failure import Kind, classify
 from harness.core.message import job_key
 from harness.core.outcome import Stale
 from harness.db.database import Database
@@ -55,16 +56,17 @@ class CallbackClaim:
         self._renewer.add(self._number, self)
 
     def release(self) -> None:
-        """Delete the claim, because the callbacks have run. Never raises, because the job has committed."""
+        """Delete the claim, because the callbacks have run. Only a soft time limit is raised."""
         if not self._is_written:
             return
         try:
             hold_during_outage(self._delete, lambda: self._context.timeouts.run_lease)
         except Exception as error:
+            if classify(error).kind is Kind.timed_out:
+                raise
             message = "The callbacks of job %s have run, but %s kept that from being recorded. Expect a dead letter."
             log.warning(message, self._context.delivery.key.job_id, type(error).__name__)
-        finally:
-            self._renewer.remove(self._number)
+        self._renewer.remove(self._number)
 
     def _delete(self) -> None:
         with self._context.begin("callbacks_done") as session:

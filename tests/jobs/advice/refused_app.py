@@ -561,6 +561,15 @@ def wait_for_test(key):
 
 
 variant("is_killed_in_callback", with_callback, lambda key: os.kill(os.getpid(), signal.SIGKILL))
+
+
+@job
+async def has_callback_in_tenant_role(store, call):
+    await with_callback(store, call, lambda key: redis.rpush(f"calls:{key}", "called"))
+    await store.read()
+    await store.execute("SET LOCAL ROLE pg_monitor")
+
+
 variant("has_slow_callback", with_callback, wait_for_test)
 
 

@@ -286,6 +286,13 @@ def test_only_a_job_that_was_killed_in_its_callbacks_leaves_a_dead_letter(site):
     )
 
 
+@on("django", "psycopg2", "url")
+def test_callback_runs_under_a_role_that_may_not_claim_it(site):
+    name = "has_callback_in_tenant_role"
+    assert_done(site, name, ["order"])
+    assert until(lambda: count_calls(site, name)) == 1
+
+
 def test_dump_options_apply_to_an_async_job(site):
     assert_done(site, "returns_user", [])
     stored = until(lambda: site.deployment.client.get("celery-task-meta-returns_user"))

@@ -16,7 +16,7 @@ def finish(shop, task, *, deadlock=False):
     insert = "INSERT INTO ledger (job_id, note) VALUES (:name, 'new') RETURNING id"
     [(key,)] = shop.state.sql(insert, name=(name := f"{task} {deadlock}"))
     job_id = shop.harness.app.send_task(task, [{"__type__": "entry", "__value__": key}, deadlock]).id
-    assert shop.wait_for_outcomes(job_id, 1) == ["completed"]
+    assert shop.wait_for_outcomes(job_id, 1 + deadlock)[-1] == "completed"
     return shop.notes(name)
 
 
@@ -24,12 +24,11 @@ def test_handler_saves_the_object_that_its_hook_has_committed(shop):
     assert finish(shop, "finish") == ["running, done"]
 
 
-def test_immediate_retry_can_add_the_object_that_its_hook_has_detached(shop):
+def test_rerun_can_add_the_object_that_its_hook_has_detached(shop):
     assert finish(shop, "attach", deadlock=True) == ["done"]
 
 
-@pytest.mark.xfail(strict=True, reason="The failed attempt closes the session, which detaches the object.")
-def test_immediate_retry_saves_the_object_that_its_hook_has_committed(shop):
+def test_rerun_saves_the_object_that_its_hook_has_committed(shop):
     assert finish(shop, "finish", deadlock=True) == ["running, done"]
 
 

@@ -64,7 +64,7 @@ class TestPrefork:
 
     def test_error_after_commit_is_logged(self, site):
         site.run("listener_raises", "raises", plain(1))
-        until(lambda: site.has_logged("KeyError: 'after the commit'"), 30)
+        until(lambda: site.has_logged("callback of job listener_raises raised KeyError"), 30)
         assert site.state.fence("raises-0") == "done"
 
     @pytest.mark.slow
