@@ -26,7 +26,7 @@ class Clue(NamedTuple):
     names: list[str]
 
 
-class Candidate(NamedTuple):
+class PossibleMatch(NamedTuple):
     """A row that may match. A plain task has its own ID as `job_id`."""
 
     id: int
@@ -49,7 +49,7 @@ class MessageSearch:
         readings: Sequence[Sequence[Clue]],
         id_prefix: str | None,
         before: int,
-    ) -> tuple[list[Candidate], int | None]:
+    ) -> tuple[list[PossibleMatch], int | None]:
         """Return the next rows that fit every clue of one reading, or whose ID has the prefix, newest first.
 
         The second value is the next call's `before`, and None after the last row.
@@ -75,7 +75,7 @@ class MessageSearch:
             FROM {self._inbox} WHERE id >= {bind(last or 0)} AND {_select(tenants)} AND ({" OR ".join(ways)})
             ORDER BY id DESC LIMIT {MAX_CANDIDATES}"""
         rows = session.execute(text(query), values).all()
-        found = [Candidate(row.id, row.task_id, row.task, load_message(row)) for row in rows]
+        found = [PossibleMatch(row.id, row.task_id, row.task, load_message(row)) for row in rows]
         return found, found[-1].id if len(found) == MAX_CANDIDATES else last
 
     def count(self, session: Session, service: str, tenants: Tenants, before: int) -> int:

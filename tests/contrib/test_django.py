@@ -177,3 +177,12 @@ def test_djangos_tests_get_an_empty_table_in_a_once_database(servers, real_datab
     assert "Ran 2 tests" in python(env, "manage.py", "test", "tests.contrib.project.ledger_cases")
     assert run_sql(ledger, "SELECT to_regnamespace('core')") == [(None,)]
     servers.databases().drop(ledger)
+
+
+@pytest.mark.slow
+def test_mounted_console_acts_as_the_sites_user_until_that_user_is_deactivated(place):
+    env = environment(place.url)
+    python(env, "manage.py", "migrate")
+    letter = place.dead("one", "shop.tasks.credit_points", "shop")
+    python(env, "-m", "tests.contrib.project.console_site")
+    assert ("replayed", "kim", None) in place.audit(letter)

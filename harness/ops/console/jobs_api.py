@@ -75,7 +75,7 @@ class RunEntry(Body):
 class Changed(BaseModel):
     """The affected jobs."""
 
-    job_ids: list[str]
+    job_ids: list[str | None]
 
 
 def _job_ids(job_ids: list[str]) -> dict[str, list[str]]:
@@ -137,7 +137,7 @@ class BulkSteering(Body):
 
 @router.post("/inbox/bulk", summary="Run, postpone or cancel the matching jobs", response_model=Moved)
 def steer_jobs(admin: CurrentAdmin, which: JobQuery, execute: Idempotent, given: BulkSteering) -> Response:
-    """Jobs that have started are skipped. Requires `bulk`."""
+    """Jobs that have started are skipped. Requires `bulk`. Without `view_payload`, each ID is null."""
     admin.require(Permission.view, Permission.steer, Permission.bulk)
     if (given.action == "postpone") != (given.seconds is not None):
         raise BadRequest("Specify seconds to postpone, and only then.")
@@ -150,7 +150,15 @@ def steer_jobs(admin: CurrentAdmin, which: JobQuery, execute: Idempotent, given:
         ids = admin.steering.select_confirmed(which, given.expect, MAX_RESCHEDULED)
         return admin.steering.reschedule_rows(ids, given.seconds, given.note, then=then)
 
-    return execute(cancel, _job_ids, 200) if given.action == "cancel" else execute(move, _moved, 200)
+    steerable = admin.narrowed(Permission.steer, Permission.bulk)
+    is_readable = admin.identity.tenants_for(*steerable.permissions, Permission.view_payload) == steerable.tenants
+
+    def present(body: dict[str, Any]) -> dict[str, Any]:
+        return body if is_readable else body | {"job_ids": [None] * len(body["job_ids"])}
+
+    if given.action == "cancel":
+        return execute(cancel, lambda job_ids: present(_job_ids(job_ids)), 200)
+    return execute(move, lambda result: present(_moved(result)), 200)
 
 
 @router.get("/running", summary="List running jobs, longest first")

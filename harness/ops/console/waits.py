@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from harness.core.state import Wait
+from harness.core.state import WAIT_NAMES, Wait
 from harness.ops.console.format import format_duration, number, truncate
 from harness.store.waiting import MAX_COUNTED
 
@@ -48,6 +48,7 @@ def describe_waiting(row: dict[str, Any]) -> dict[str, Any]:
     is_stuck = row["kind"] == Wait.broker
     return row | {
         "label": LABELS[row["kind"]],
+        "place": f"{'running' if row['running'] else WAIT_NAMES[row['kind']].group} in {row['queue']}",
         "next": row["waits_for"] or when,
         "attempts": number(row["attempts"]),
         "error": truncate((is_stuck and row["relay_error"]) or get_error(row), 240),

@@ -16,7 +16,7 @@ from harness.features.history.values import may_be_prefix
 from harness.jobs.masking import Masker, get_signature, is_call
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
-from harness.store.message_search import Candidate, Clue, MessageSearch
+from harness.store.message_search import Clue, MessageSearch, PossibleMatch
 
 #: Seconds after which a search stops, and says how many rows it has left out.
 TIME_LIMIT = 3.0
@@ -60,7 +60,7 @@ class WaitingSearch(Collaborator):
                     return Matches(found, f"the arguments of the {oldest} in PostgreSQL" if left else "")
         return Matches(found)
 
-    def _read_arguments(self, row: Candidate) -> dict[str, Any] | None:
+    def _read_arguments(self, row: PossibleMatch) -> dict[str, Any] | None:
         """Return the masked arguments by name. A positional one without a parameter of its own is numbered."""
         call = Masker.for_message(self.harness, row.task, row.message).arguments
         if not is_call(call):

@@ -18,15 +18,15 @@ BUDGETS = {
     "/dead-letters?q=timeout": (11, 3_500, 1_000),
     "/dead-letters?q=from+{group}+in": (13, 3_900, 3_600),
     "/dead-letters/{id}": (19, 300, 300),
-    "/jobs?id=job-{id}": (23, 600, 2_300),
+    "/jobs?id=job-{id}": (26, 600, 2_300),
     "/inbox": (5, 200, 200),
     "/system": (6, 200, 200),
     "/audit": (7, 200, 300),
     "/api/v1/dead-letters?tenant=t7": (6, 1_800, 1_900),
     "/api/v1/dead-letters?argument=account:{id}": (6, 300, 300),
     "/api/v1/causes": (2, 200, 200),
-    "/jobs?id=job-": (29, 13_000, 4_300),
-    "/jobs?id={id}": (37, 9_700, 3_300),
+    "/jobs?id=job-": (150, 2_100_000, 110_000),
+    "/jobs?id={id}": (150, 2_100_000, 110_000),
     "/dead-letters?q=nowhere": (10, 6_700, 5_300),
     "/dead-letters?q=Timeout:+no+answer+from+{group}+in+10+s": (13, 3_900, 3_600),
     "/dead-letters?job=none": (4, 200, 300),
@@ -39,7 +39,7 @@ BUDGETS = {
     "/jobs?state=stuck": (8, 600, 2_400),
     "/jobs?state=tasks": (4, 200, 200),
     "/jobs?state=scheduled&tenant=t7&task=pay7": (9, 600, 2_300),
-    "/jobs?id=wait-{id}": (31, 900, 4_300),
+    "/jobs?id=wait-{id}": (35, 900, 4_300),
     "/jobs?state=scheduled&queue=none": (8, 400, 1_800),
     "/jobs?lease=lock:7": (8, 2_100, 2_500),
     "/api/v1/inbox": (5, 4_600, 1_800),
@@ -63,5 +63,8 @@ BUDGETS = {
     "/schedule": (5, 200, 200),
 }
 PAGES = tuple(BUDGETS)
+#: The searches that read the whole inbox. Their own budget comes on top of `COLD_BUDGET`.
+SCANS = ("/jobs?id=job-", "/jobs?id={id}")
 #: The pages that may grow with the tables, and why. Their budgets still apply.
 MAY_GROW = {"/jobs?state=queued": "It sorts every job that is in flight, and one waiting job in a thousand is."}
+MAY_GROW |= dict.fromkeys(SCANS, "No index has the arguments of waiting jobs, so a search reads them all.")

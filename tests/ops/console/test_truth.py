@@ -259,6 +259,13 @@ def test_viewer_reads_no_job_id_in_generated_text(console, admin, place):
     assert "hidden-1~1" in console.client(*Permission).get(f"{API}/dead-letters/{edited}").text
 
 
+def test_bulk_action_returns_job_ids_only_to_a_user_who_may_read_them(console, client, place):
+    add(place, "hidden-1")
+    blind = console.client(*set(Permission) - {Permission.view_payload})
+    answers = [each.post(f"{API}/inbox/bulk", json={"action": "run-now", "expect": 1}) for each in (blind, client)]
+    assert [answer.json()["job_ids"] for answer in answers] == [[None], ["hidden-1"]]
+
+
 def test_probe_is_advised_only_to_a_user_who_may_start_it(console, client):
     fail(console, *"abcdefghijk")
     other = console.client(*set(Permission) - {Permission.bulk})
