@@ -80,17 +80,19 @@ def install_tasks(harness: Runtime) -> None:
         actor: str = REPLAY,
         reason: str | None = None,
         current_limits: bool = False,
-    ) -> dict[str, int]:
+        no_effect: bool = False,
+    ) -> dict[str, Any]:
         """Replay the given dead letters, or by default those that their job's `can_replay` accepts."""
-        if current_limits is not False and (current_limits is not True or letter_ids is None):
-            raise UsageError("current_limits must be True or False, and applies only to the given letter_ids.")
+        for name, flag in (("current_limits", current_limits), ("no_effect", no_effect)):
+            if flag is not False and (flag is not True or letter_ids is None):
+                raise UsageError(f"{name} must be True or False, and applies only to the given letter_ids.")
         if letter_ids is None:  # any caller but beat expects a complete sweep
             is_scheduled = replay.is_scheduled
             return {} if is_scheduled and harness.disabled_reason else load().sweep(actor, is_scheduled=is_scheduled)
-        return load().replay(letter_ids, actor, reason, current_limits=current_limits)
+        return load().replay(letter_ids, actor, reason, current_limits=current_limits, no_effect=no_effect)
 
     @app.task(name=DISCARD, **options)
-    def discard(letter_ids: LetterIds, reason: str, actor: str = DISCARD) -> dict[str, int]:
+    def discard(letter_ids: LetterIds, reason: str, actor: str = DISCARD) -> dict[str, Any]:
         """Close the given dead letters without running their jobs. Never scheduled."""
         return load().discard(letter_ids, reason, actor)
 

@@ -382,6 +382,8 @@ def get_bulk_exclusions(selected: Reason | None) -> tuple[Reason, ...]:
 
 def get_replay_flags(reason: Reason) -> str:
     """Return the options that the advice for a reason adds to the `replay` command, after a space."""
+    if reason in CHECK_BEFORE_REPLAY:
+        return ' --no-effect --note "EVIDENCE"'
     return {Reason.swallowed: " --rerun-finished", Reason.timed_out: " --current-limits"}.get(reason, "")
 
 

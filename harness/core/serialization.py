@@ -271,8 +271,8 @@ def _has_same_fields(sent: Any, received: Any) -> bool:
     if parts or others:
         return parts.keys() == others.keys() and all(_has_same_fields(parts[key], others[key]) for key in parts)
     # An object without a value, such as a lock or a client, belongs to its process.
-    kind: Any = type(sent)
-    is_local = type(received) is kind and kind.__eq__ is object.__eq__ and not isinstance(sent, Enum)
+    has_value = isinstance(sent, Enum) or any("__eq__" in vars(base) for base in type(sent).__mro__[:-1])
+    is_local = type(received) is type(sent) and not has_value
     return is_local or _is_same(sent, received) or (sent == received) is True
 
 

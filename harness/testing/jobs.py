@@ -340,7 +340,16 @@ class Jobs(Assertions):
         """
         letter: DeadLetter = self.assert_dead(job, job_id=job_id)
         harness = self.harness
-        replay(self.database, harness.store, self.settings.service, letter.id, "test", harness.events)
+        replay(
+            self.database,
+            harness.store,
+            self.settings.service,
+            letter.id,
+            "test",
+            harness.events,
+            "a test",
+            no_effect=True,
+        )
         return self.advance(0)
 
     # The test's transaction

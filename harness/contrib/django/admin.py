@@ -154,7 +154,8 @@ class DeadLetterAdmin(admin.ModelAdmin):
             context["is_finished"] = any(letter.row.reason == Reason.swallowed for letter in letters)
             return self._render(request, "confirm", f"{action.title()} these dead letters?", **context)
         to = Destination(current_limits=form.cleaned_data["current_limits"])
-        replay = partial(service.review.replay, to=to, rerun_finished=form.cleaned_data["rerun_finished"])
+        stated = {name: form.cleaned_data[name] for name in ("rerun_finished", "no_effect")}
+        replay = partial(service.review.replay, to=to, **stated)
         run: Callable[..., object] = replay if action == "replay" else service.review.discard
         for letter_id, seen in selected.items():
             try:

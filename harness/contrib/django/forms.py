@@ -51,6 +51,7 @@ class ActionForm(forms.Form):
     selected = SelectionField(error_messages={"required": "Select at least one dead letter."})
     reason = forms.CharField(required=False)
     rerun_finished = forms.BooleanField(required=False)
+    no_effect = forms.BooleanField(required=False)
     current_limits = forms.BooleanField(required=False)
 
 

@@ -325,6 +325,7 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
     "--stop-after", type=click.IntRange(1, 2**31 - 1), metavar="N", help="Stop when N jobs have failed again."
 )
 @click.option("--rerun-finished", is_flag=True, help="Confirm the replay of tasks that swallowed their error.")
+@click.option("--no-effect", is_flag=True, help="State that jobs in doubt did not take effect. --note is the evidence.")
 def replay(
     to_task: str | None,
     to_queue: str | None,
@@ -340,8 +341,8 @@ def replay(
     --expect or with --yes.
 
     Filters skip outcome_unknown and too_old, which may have taken effect, conflict, which would run in addition to
-    the first job, and swallowed, whose task returned normally. Select these by ID or with --reason. A conflict always
-    needs confirmation, and swallowed needs --rerun-finished.
+    the first job, and swallowed, whose task returned normally. Select these by ID or with --reason. The first two
+    need --no-effect, a conflict needs confirmation, and swallowed needs --rerun-finished.
 
     With --rate or --stop-after, the command follows the replay until all are sent, and exits with 4 if it stops early.
     Ctrl-C stops it. If the command is killed, the watch process continues the replay. --stop-after needs time to see
@@ -357,7 +358,8 @@ def replay(
             "replay", given["note"], rate or DEFAULT_RATE, stop_after, current_limits=current_limits
         )
     to = current_harness().destination(to_task, to_queue, current_limits=current_limits)
-    action = partial(DeadLetterReview.replay_many, to=to, rerun_finished=given["rerun_finished"], in_batches=True)
+    stated = {name: given[name] for name in ("rerun_finished", "no_effect")}
+    action = partial(DeadLetterReview.replay_many, to=to, in_batches=True, **stated)
     _bulk("replay", action, skipped_reasons=EXCLUDED_FROM_BULK, to_queue=to_queue, **given)
 
 
@@ -395,6 +397,7 @@ def _bulk(
     skipped_reasons: tuple[Reason, ...] = (),
     paced: BulkRequest | None = None,
     rerun_finished: bool = False,
+    no_effect: bool = False,
     to_queue: str | None = None,
     **given: Any,
 ) -> None:
@@ -423,7 +426,7 @@ def _bulk(
         admin.letters.reject_finished(found)
     _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes or dry_run)
     if paced is not None and not dry_run:
-        ctx.exit(replay_paced(admin, found, paced, as_json, rerun_finished=rerun_finished))
+        ctx.exit(replay_paced(admin, found, paced, as_json, rerun_finished=rerun_finished, no_effect=no_effect))
     done: list[tuple[int, Result | Exception]] = []
 
     def progress(dead_letter_id: int, what: Result | Exception) -> None:

@@ -29,10 +29,12 @@ def _clear_progress() -> None:
 
 
 def replay_paced(
-    admin: Admin, ids: list[int], wanted: BulkRequest, as_json: bool, *, rerun_finished: bool = False
+    admin: Admin, ids: list[int], wanted: BulkRequest, as_json: bool, *, rerun_finished: bool, no_effect: bool
 ) -> int:
     """Replay as a bulk operation until it is done or stopped, report it, and return the exit code."""
-    act_id = admin.bulk.start(wanted, Filter(ids=tuple(ids)), expect=len(ids), rerun_finished=rerun_finished)
+    act_id = admin.bulk.start(
+        wanted, Filter(ids=tuple(ids)), expect=len(ids), rerun_finished=rerun_finished, no_effect=no_effect
+    )
     reported = ""
     try:
         while (operation := admin.bulk.advance(act_id)).state is ActState.running:

@@ -499,14 +499,16 @@ class Replay(Body):
     """`seen` is the replay count that you last saw; the request fails if it has changed.
 
     `to_task` and `to_queue` redirect the job, and require `edit`. `rerun_finished` confirms the replay of a
-    `swallowed` error, whose task returned normally. `current_limits` clears the stored time limits, so that the
-    worker's own apply.
+    `swallowed` error, whose task returned normally. `no_effect` states that an `outcome_unknown` or `too_old` job did
+    not take effect, with `note` as the evidence. `current_limits` clears the stored time limits, so that the worker's
+    own apply.
     """
 
     note: Text | None = None
     to_task: Text | None = None
     to_queue: Annotated[Text, Field(min_length=1)] | None = None
     rerun_finished: bool = False
+    no_effect: bool = False
     current_limits: bool = False
     seen: Annotated[int, Field(ge=0, lt=2**31)] | None = None
 
@@ -603,6 +605,7 @@ def replay_dead_letter(
         seen=options.seen,
         to=to,
         rerun_finished=options.rerun_finished,
+        no_effect=options.no_effect,
     )
     may_run = STALL_WARNING in admin.letters.get_replay_warning([dead_letter_id])
     warning = {"warning": STALL_WARNING} if may_run else {}

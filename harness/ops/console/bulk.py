@@ -41,6 +41,7 @@ class Bulk(Body):
     stop_after: Annotated[int, Field(ge=1, lt=2**31)] | None = 5
     note: Text | None = None
     rerun_finished: bool = False
+    no_effect: bool = False
     current_limits: bool = False
 
 
@@ -48,8 +49,9 @@ class Bulk(Body):
 def begin_bulk(admin: CurrentAdmin, which: QueryFilter, execute: Idempotent, given: Bulk) -> Response:
     """Freezes the selection for the watch process. Poll `Location` for progress.
 
-    A replay skips `outcome_unknown`, `too_old` and `conflict` unless `ids` names them. It skips `swallowed` unless
-    `ids` or `reason` selects them, and then requires `rerun_finished`.
+    A replay skips `outcome_unknown`, `too_old` and `conflict` unless `ids` names them. The first two then require
+    `no_effect` and a `note`. It skips `swallowed` unless `ids` or `reason` selects them, and then requires
+    `rerun_finished`.
     """
     action = Permission.discard if given.action == "discard" else Permission.replay
     admin.require(Permission.view, action, Permission.bulk)
@@ -57,7 +59,13 @@ def begin_bulk(admin: CurrentAdmin, which: QueryFilter, execute: Idempotent, giv
     which = replace(which, ids=tuple(given.ids or ()), newest=given.newest, without=skipped)
     wanted = BulkRequest(str(action), given.note, given.rate, given.stop_after, current_limits=given.current_limits)
     call = partial(
-        admin.bulk.start, wanted, which, expect=given.expect, limit=given.limit, rerun_finished=given.rerun_finished
+        admin.bulk.start,
+        wanted,
+        which,
+        expect=given.expect,
+        limit=given.limit,
+        rerun_finished=given.rerun_finished,
+        no_effect=given.no_effect,
     )
     started = execute(call, lambda act_id: {"id": act_id}, 202)
     act_id = json.loads(bytes(started.body))["id"]

@@ -109,16 +109,25 @@ def _destination(form: Form) -> Destination:
 # -- one dead letter ---------------------------------------------------------------------------------------------------
 
 
-def _replay(view: View, form: Form, ids: Sequence[int]) -> str:
+def _replay(view: View, form: Form, ids: Sequence[int], *, no_effect: bool = False) -> str:
     reason = form.get("reason") or None
     seen = _number(form, "seen")
     is_confirmed = form.get("rerun_finished") == "on"
-    return str(view.reader.review.replay(ids[0], reason, seen=seen, to=_destination(form), rerun_finished=is_confirmed))
+    return str(
+        view.reader.review.replay(
+            ids[0], reason, seen=seen, to=_destination(form), rerun_finished=is_confirmed, no_effect=no_effect
+        )
+    )
 
 
 def _replay_with_reason(view: View, form: Form, ids: Sequence[int]) -> str:
     check_reason(form.get("reason", ""))
     return _replay(view, form, ids)
+
+
+def _replay_without_effect(view: View, form: Form, ids: Sequence[int]) -> str:
+    check_reason(form.get("reason", ""))
+    return _replay(view, form, ids, no_effect=True)
 
 
 def _discard(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -380,7 +389,7 @@ HANDLERS: dict[str, dict[str, Handler]] = {
     "/": {"stop": _stop},
     "/dead-letters/{id}": {
         "replay": _replay,
-        "absent": _replay_with_reason,
+        "absent": _replay_without_effect,
         "beside": _replay_with_reason,
         "rerun": _replay,
         "reveal": _reveal,

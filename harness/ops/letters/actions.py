@@ -33,6 +33,7 @@ class DeadLetterReview(Collaborator):
         to: Destination | None = None,
         then: Then = noop,
         rerun_finished: bool = False,
+        no_effect: bool = False,
     ) -> Result:
         """Run a dead job again with its original message. Another task or queue in `to` also requires `edit`."""
         self._authorize([letter_id], *_replay_permissions(to))
@@ -48,6 +49,7 @@ class DeadLetterReview(Collaborator):
             to=to,
             then=then,
             rerun_finished=rerun_finished,
+            no_effect=no_effect,
         )
 
     @requiring_audit()
@@ -96,6 +98,7 @@ class DeadLetterReview(Collaborator):
         progress: Progress | None = None,
         to: Destination | None = None,
         rerun_finished: bool = False,
+        no_effect: bool = False,
         in_batches: bool = False,
         dry_run: bool = False,
     ) -> dict[str, int]:
@@ -117,7 +120,14 @@ class DeadLetterReview(Collaborator):
         try:
             where = (database, self.store, self.service, ids, self.actor, events)
             return replay_many(
-                *where, note, reason, to=to, rerun_finished=rerun_finished, in_batches=in_batches, dry_run=dry_run
+                *where,
+                note,
+                reason,
+                to=to,
+                rerun_finished=rerun_finished,
+                no_effect=no_effect,
+                in_batches=in_batches,
+                dry_run=dry_run,
             )
         finally:
             if len(results) > 1 and Result.replayed in results.values() and not dry_run:

@@ -226,7 +226,14 @@ def _process_one(
         if operation.action == "replay":  # confirmed when it started
             to = Destination(current_limits=operation.current_limits)
             replay(
-                *where, operation.reason, seen=replays, wait_ms=WAIT_MS_OF_MANY, to=to, then=note, rerun_finished=True
+                *where,
+                operation.reason,
+                seen=replays,
+                wait_ms=WAIT_MS_OF_MANY,
+                to=to,
+                then=note,
+                rerun_finished=True,
+                no_effect=True,
             )
         else:
             discard(*where, operation.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from sqlalchemy.orm import Session
 
+from harness.core.reasons import CHECK_BEFORE_REPLAY
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.letters import bulk
 from harness.ops.letters.bulk_queries import BulkAct, BulkQueries, BulkRequest
 from harness.ops.letters.reading import DeadLetterReader
+from harness.ops.letters.replay import check_no_effect
 from harness.ops.letters.retry_reading import RetryReader
 from harness.store.audit import Action
 from harness.store.dead_letters import Filter
@@ -28,16 +30,21 @@ class BulkOperations(Collaborator):
         limit: int | None = None,
         then: Then = noop,
         rerun_finished: bool = False,
+        no_effect: bool = False,
     ) -> int:
         """Queue a bulk operation for the watch process and return its ID.
 
         Exactly `expect` pending dead letters must match, unless `limit` explicitly asks for the oldest few. A replay
-        of swallowed errors needs `rerun_finished`.
+        of swallowed errors needs `rerun_finished`, and one of jobs that may have taken effect `no_effect`.
         """
         scope = self.scope.narrowed(Permission(wanted.action), Permission.bulk)
         found = DeadLetterReader(scope).select_pending(which, min(expect + 1, limit or expect + 1))
-        if wanted.action == "replay" and not rerun_finished:
-            DeadLetterReader(scope).reject_finished([letter_id for letter_id, _ in found])
+        if wanted.action == "replay":
+            reader, ids = DeadLetterReader(scope), [letter_id for letter_id, _ in found]
+            if not rerun_finished:
+                reader.reject_finished(ids)
+            if reader.list_reasons(ids).intersection(CHECK_BEFORE_REPLAY):
+                check_no_effect("Some of these jobs", no_effect, wanted.reason)
         seen = min(expect, limit or expect)
         return bulk.confirm(
             self.scope.database, self.store, self.service, self.actor, wanted, found, seen=seen, then=then

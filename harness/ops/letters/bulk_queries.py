@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Kind
-from harness.core.reasons import UNSTORABLE_KEY, tracked_consumer
+from harness.core.failure import Kind, Reason
+from harness.core.reasons import CHECK_BEFORE_REPLAY, UNSTORABLE_KEY, tracked_consumer
 from harness.ops.letters.cause_queries import Retries
 from harness.schema import capabilities
 from harness.schema.tables import ALL_TENANTS, Tables, Tenants
@@ -34,6 +34,7 @@ LAST_FAILURE = "(failures -> CASE WHEN failures -> -1 -> 'lost' IS NULL THEN -1 
 #: Matches the inbox rows whose latest attempt ended in an error.
 HAS_FAILED = f"failures <> '[]' AND {LAST_FAILURE} ->> 'kind' NOT IN ('{Kind.not_ready}', '{Kind.retry_later}')"
 #: Leaves out the dead letters that `replay` always refuses.
+_NEED_A_STATEMENT = ", ".join(f"'{reason}'" for reason in (Reason.swallowed, *CHECK_BEFORE_REPLAY))
 _CAN_BE_SENT = f"(d.deliveries > 0 OR d.body <> '') AND NOT starts_with(d.error_message, '{UNSTORABLE_KEY}')"
 
 
@@ -339,7 +340,8 @@ class BulkQueries:
             SELECT d.id, d.job_id, d.task, d.replays,
                    CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
             FROM {self.letters} d
-            WHERE d.id = ANY(:held) AND d.status = 'pending_review' AND d.reason <> 'swallowed' AND {_CAN_BE_SENT}
+            WHERE d.id = ANY(:held) AND d.status = 'pending_review' AND d.reason NOT IN ({_NEED_A_STATEMENT})
+                AND {_CAN_BE_SENT}
               AND (SELECT 1 FROM {self.inbox} i WHERE i.consumer = d.consumer AND i.job_id = d.job_id) IS NULL
             ORDER BY d.id FOR UPDATE OF d SKIP LOCKED"""
         return session.execute(text(ready), {"held": held}).all() if held else []

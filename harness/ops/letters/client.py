@@ -134,6 +134,7 @@ class DeadLetterClient:
         current_limits: bool = False,
         to_queue: str | None = None,
         rerun_finished: bool = False,
+        no_effect: bool = False,
     ) -> Literal["replayed", "resolved"]:
         """Run a dead letter's job again, with the same ID and a full set of attempts.
 
@@ -143,6 +144,7 @@ class DeadLetterClient:
             current_limits: Erase the message's time limits, even the sender's, so that the worker's own apply.
             to_queue: Send it to this queue instead of its own. This also moves a replayed job that still waits.
             rerun_finished: Confirm the replay of a `swallowed` error, whose task returned normally.
+            no_effect: State that an `outcome_unknown` or `too_old` job did not take effect. `reason` is the evidence.
 
         Returns:
             "replayed", or "resolved" if its job had already succeeded.
@@ -155,10 +157,13 @@ class DeadLetterClient:
         queue = None if to_queue is None else read_text(to_queue, "to_queue")
         to = Destination(queue=queue, current_limits=read_flag(current_limits, "current_limits"))
         is_confirmed = read_flag(rerun_finished, "rerun_finished")
+        is_stated = read_flag(no_effect, "no_effect")
         with self._open() as scope:
             number = read_id(letter_id)
             queues = DeadLetterReader(scope).find_queues([number], queue)  # a replay closes a tracked task's letter
-            result = DeadLetterReview(scope).replay(number, note, to=to, rerun_finished=is_confirmed)
+            result = DeadLetterReview(scope).replay(
+                number, note, to=to, rerun_finished=is_confirmed, no_effect=is_stated
+            )
         if result is not Result.resolved and queues.warning:
             log.warning("%s", queues.warning)
         return "resolved" if result is Result.resolved else "replayed"
@@ -206,6 +211,7 @@ class DeadLetterClient:
         current_limits: bool = False,
         to_queue: str | None = None,
         rerun_finished: bool = False,
+        no_effect: bool = False,
     ) -> Literal["replayed", "resolved"]:
         """Like `replay`, without blocking the event loop."""
         return await asyncio.to_thread(
@@ -215,6 +221,7 @@ class DeadLetterClient:
             current_limits=current_limits,
             to_queue=to_queue,
             rerun_finished=rerun_finished,
+            no_effect=no_effect,
         )
 
     async def adiscard(self, letter_id: int, *, reason: str) -> Literal["discarded", "resolved"]:

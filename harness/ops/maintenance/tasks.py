@@ -3,10 +3,12 @@
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from typing import Any
 
 from sqlalchemy.exc import DBAPIError
 
-from harness.core.errors import UsageError
+from harness.core.errors import Refused, UsageError
 from harness.core.lists import read_ids
 from harness.core.task_names import ALERT, PRUNE, REPLAY, SEAL
 from harness.db.errors import DatabaseUnavailable
@@ -49,20 +51,31 @@ class MaintenanceTasks:
 
         return self._call(REPLAY, run, is_scheduled=is_scheduled)
 
-    def replay(self, letter_ids: object, actor: str, reason: str | None, *, current_limits: bool = False) -> Counts:
+    def replay(
+        self,
+        letter_ids: object,
+        actor: str,
+        reason: str | None,
+        *,
+        current_limits: bool = False,
+        no_effect: bool = False,
+    ) -> dict[str, Any]:
         harness = self.harness
         service = self.harness.settings.service
         ids = _read_letter_ids(letter_ids, actor, reason)
         if ids:
             _log_queues(harness, ids)
         to = Destination(current_limits=current_limits)
-        return replay_many(harness.database, harness.store, service, ids, actor, harness.events, reason=reason, to=to)
+        where = (harness.database, harness.store, service, ids, actor, harness.events)
+        return _with_errors(partial(replay_many, *where, reason=reason, to=to, no_effect=no_effect))
 
-    def discard(self, letter_ids: object, reason: str, actor: str) -> Counts:
+    def discard(self, letter_ids: object, reason: str, actor: str) -> dict[str, Any]:
         harness = self.harness
         service = self.harness.settings.service
         ids = _read_letter_ids(letter_ids, actor, reason)
-        return discard_many(harness.database, harness.store, service, ids, actor, harness.events, reason)
+        return _with_errors(
+            partial(discard_many, harness.database, harness.store, service, ids, actor, harness.events, reason)
+        )
 
     def alert(self, *, is_scheduled: bool = False) -> Counts:
         def run() -> Counts:
@@ -83,6 +96,17 @@ def run_alert(harness: Runtime) -> Counts:
     settings = harness.settings  # read first: it subscribes the log and Sentry
     reported = report_forgotten(harness.database, harness.store, settings.service, harness.events)
     return {"reported": reported, **watch_alerts(harness, timeout=LEASE / 2)}
+
+
+def _with_errors(action: Callable[..., Counts]) -> dict[str, Any]:
+    """Return an action's counts, and under `errors` why each dead letter was refused or failed, if any was."""
+    errors: dict[str, str] = {}
+
+    def note(letter_id: int, result: object) -> None:
+        if isinstance(result, Exception):
+            errors[str(letter_id)] = str(result) if isinstance(result, Refused) else type(result).__name__
+
+    return action(progress=note) | ({"errors": errors} if errors else {})
 
 
 def _log_queues(harness: Runtime, ids: list[int]) -> None:

@@ -236,7 +236,15 @@ class RehearsedRun:
         if self._letter is not None:
             with suppress(Refused):
                 replay(
-                    stage.database, stage.store, stage.service, self._letter.id, _ACTOR, Events(), rerun_finished=True
+                    stage.database,
+                    stage.store,
+                    stage.service,
+                    self._letter.id,
+                    _ACTOR,
+                    Events(),
+                    "a rehearsal",
+                    rerun_finished=True,
+                    no_effect=True,
                 )
                 self.was_replayed = True
         return self.was_replayed

@@ -12,7 +12,8 @@ from harness.ops.checks.run import run_check
 
 
 class HasAttributes(Task):
-    timeout = status = limits = None
+    timeout = status = None
+    limits = ()
 
 
 def find(is_job, **options):
