@@ -52,11 +52,20 @@ class Masker:
         view: The decoded arguments, as returned by `build_view`.
         headers: The message headers.
         content_type: The message's, if it is known.
+        hides_unknown: Mask every argument of a task that this process does not know, and so cannot judge.
     """
 
     def __init__(
-        self, harness: Runtime, task: str, view: Any, headers: Mapping[str, Any], content_type: str | None = None
+        self,
+        harness: Runtime,
+        task: str,
+        view: Any,
+        headers: Mapping[str, Any],
+        content_type: str | None = None,
+        *,
+        hides_unknown: bool = False,
     ) -> None:
+        self._hides_unknown = hides_unknown
         self.harness = harness
         self.task = task
         self._is_encrypted = may_be_encrypted(view, headers, content_type)
@@ -154,6 +163,8 @@ class Masker:
         return replace(message, body=body, headers=self._scrub_known(headers), properties=properties)
 
     def _mask_view(self, task: str, view: Any, headers: Mapping[str, Any]) -> Any:
+        if self._hides_unknown and task not in self.harness.app.tasks:
+            return without_values(view) if view else view
         signature = get_signature(self.harness, task)
         if not is_call(view):
             is_hidden = _is_hiding(headers)
@@ -218,6 +229,13 @@ def has_error_text(row: dict[str, Any]) -> bool:
 def is_call(view: Any) -> bool:
     """Return whether a view holds decoded arguments, as opposed to a raw body."""
     return isinstance(view, dict) and isinstance(view.get("args"), list) and isinstance(view.get("kwargs"), dict)
+
+
+def without_values(view: Any) -> Any:
+    """Return the shape of a call: its argument names, with every value masked."""
+    if not is_call(view):
+        return {"body": MASK}
+    return {"args": [MASK] * len(view["args"]), "kwargs": dict.fromkeys(view["kwargs"], MASK)}
 
 
 def may_be_encrypted(view: Any, headers: Mapping[str, Any], content_type: str | None) -> bool:

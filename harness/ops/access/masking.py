@@ -12,12 +12,11 @@ from typing import Any
 
 from harness.core.errors import ConfigError
 from harness.core.forks import PerProcess
-from harness.core.redaction import MASK
 from harness.core.reprs import with_reprs
 from harness.jobs.masking import Masker as Masker
 from harness.jobs.masking import get_signature as get_signature
 from harness.jobs.masking import has_error_text as has_error_text
-from harness.jobs.masking import is_call
+from harness.jobs.masking import without_values
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
@@ -81,13 +80,6 @@ def mask_inbox_row(harness: Runtime, row: InboxRow) -> InboxRow:
 def without_payload(letter: DeadLetter) -> DeadLetter:
     """Return a copy without arguments or message content, which can be listed without an audit entry."""
     return replace(letter, payload=None, message=replace(letter.message, body=b"", headers={}, properties={}))
-
-
-def without_values(view: Any) -> Any:
-    """Return the shape of a call: its argument names, with every value masked."""
-    if not is_call(view):
-        return {"body": MASK}
-    return {"args": [MASK] * len(view["args"]), "kwargs": dict.fromkeys(view["kwargs"], MASK)}
 
 
 def mask_audit_entry(entry: dict[str, Any]) -> dict[str, Any]:

@@ -246,7 +246,9 @@ class DeadLetterClient:
     def _describe(self, letter: DeadLetter) -> DeadLetterInfo:
         """Mask only what is shown. The message and the earlier failures would take most of a page's time."""
         message = letter.message
-        masker = Masker(self._harness, letter.task, letter.payload, message.headers, message.content_type)
+        masker = Masker(
+            self._harness, letter.task, letter.payload, message.headers, message.content_type, hides_unknown=True
+        )
         derived = {
             "queue": message.queue,
             "reason": str(letter.reason),

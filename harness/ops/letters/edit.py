@@ -34,7 +34,7 @@ from harness.core.validation import Signature
 from harness.delivery.protocol import WAIT_MS
 from harness.delivery.types import JobSpec
 from harness.features.unique.values import EDITED
-from harness.ops.access.masking import Masker, without_values
+from harness.jobs.masking import Masker, without_values
 from harness.ops.letters.replay import (
     check_reason,
     check_unchanged,

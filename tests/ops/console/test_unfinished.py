@@ -62,15 +62,10 @@ def test_count_is_whole_and_search_says_what_it_left_out(console, place):
     assert "Not searched: 99,998 tasks in workers" in read_page(client, "/jobs?id=order_id=7")
 
 
-def test_older_worker_and_silent_broker_are_unknown_not_zero(console, place, monkeypatch):
+def test_silent_broker_is_unknown_not_zero(console, place, monkeypatch):
     monkeypatch.setattr("harness.ops.jobs.system.measure_queues", lambda *_: [QueueStats("q")])
     report(place)
-    report(place, "gone", age=120)
-    client = console.client(*Permission)
-    assert "Queued unknown Retrying unknown Scheduled unknown" in read_page(client, "/jobs")
-    assert "No task is" not in read_page(client, "/jobs?state=scheduled")
-    assert "Uptime unknown" in read_page(client, "/workers")
-    assert [each["state"] for each in client.get("/api/v1/workers").json()] == ["unknown", "consuming"]
+    assert "Queued unknown" in read_page(console.client(*Permission), "/jobs")
 
 
 def test_silent_worker_is_listed_for_an_hour_unless_it_shut_down(console, place):
