@@ -189,6 +189,7 @@ _OF_TABLE = {
         "headers": _MESSAGE["headers"],
         "properties": _MESSAGE["properties"],
         "about": "The rest as JSON: task, queue, ordering key, correlation ID, every failure with its traceback.",
+        "expires": "Whether it goes with its dead letter by default. Null if it was stored before revision 0054.",
     },
     "workers": {
         "service": _JOB["service"],

@@ -6,6 +6,7 @@ DEFINERS = {
     "check_tripwire": ("tripwires", "SELECT,INSERT,DELETE"),
     "check_fence": ("tripwires", "SELECT,INSERT,DELETE"),
     "keep_dead_letter": ("audit_messages", "INSERT"),
+    "expire_audit_message": ("audit_messages", "SELECT,DELETE"),
     "note_dead_letter": ("dead_letter_changes", "INSERT"),
 }
 #: A hardened database may deny what `build_query` reads.

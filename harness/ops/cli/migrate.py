@@ -110,7 +110,7 @@ def migrate(
         statements = once_table.build_statements(table) if role is None else once_table.build_grants(table, role)
         click.echo("\n".join(f"{statement};" for statement in statements))
     elif role is not None:
-        expires = current_harness().settings.audit_messages_ttl is not None
+        expires = isinstance(current_harness().settings.audit_messages_ttl, float)
         click.echo("\n".join(f"{statement};" for statement in grants(tables.schema, role, expire_messages=expires)))
     elif sql:
         tables.write_sql(since, concurrently=concurrently)

@@ -294,7 +294,7 @@ def expire_messages(harness: Runtime, actor: str) -> int:
     statements = Erasure(tables_of(harness.store.schema))
     after: int | None = 0
     count = 0
-    while settings.audit_messages_ttl is not None and after is not None:
+    while isinstance(settings.audit_messages_ttl, float) and after is not None:
         with harness.database.begin("expire_messages") as session:
             if not statements.may_delete_messages(session):
                 raise TablesUnusable(

@@ -58,6 +58,7 @@ def prune(
     remember: Mapping[str, float] | None = None,
     actor: str = "harness.prune",
     once_databases: OnceDatabases | None = None,
+    with_messages: bool = False,
 ) -> dict[str, int]:
     """Delete a service's expired fences and closed dead letters. Safe to run concurrently.
 
@@ -70,6 +71,7 @@ def prune(
         remember: Retention in seconds by consumer, for fences written without one.
         actor: Recorded in the audit entry of each batch of dead letters.
         once_databases: The other databases that hold fences of `once()`. They come last, since one may be down.
+        with_messages: Also erase the audit log's copy of each deleted dead letter.
 
     Returns:
         The numbers of deleted `fences` and `dead_letters`, and of parts that `failed` and are left for the next run.
@@ -92,7 +94,7 @@ def prune(
     shorter = {consumer: seconds for consumer, seconds in (remember or {}).items() if 0 < seconds < processed_ttl}
     retention = Retention(processed_ttl, shorter)
     run.once_fences(batch, retention)
-    run.dead_letters()
+    run.dead_letters(with_messages=with_messages)
     run.leftovers()
     if once_databases is not None:
         run.once_databases(once_databases, batch, retention)
@@ -255,14 +257,17 @@ class _PruneRun:
                 return True
             size = max(1, min(limit, 2 * size, round(size * PACE / (time.monotonic() - begun))))
 
-    def dead_letters(self) -> None:
+    def dead_letters(self, *, with_messages: bool) -> None:
         """Prune per tenant, so that one failure does not stop the others."""
         with self.database.begin("prune_plan") as session:
             tenants = self.store.dead_letters.prunable_tenants(session, self.service, self.dead_letters_ttl)
         for tenant in tenants:
 
             def batch(session: Session, tenant: str | None = tenant) -> int:
-                deleted = self.store.dead_letters.prune(session, self.service, tenant, self.dead_letters_ttl, BATCH)
+                letter_ids = self.store.dead_letters.prune(session, self.service, tenant, self.dead_letters_ttl, BATCH)
+                deleted = len(letter_ids)
+                if deleted and with_messages:
+                    self.store.audit.expire_messages(session, letter_ids, self.actor)
                 if deleted:
                     self.store.audit.write(
                         session,

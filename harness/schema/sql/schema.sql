@@ -417,6 +417,18 @@ BEGIN
     RETURN QUERY SELECT the_id, 'waiting'::text;
 END $$;
 
+CREATE FUNCTION core.expire_audit_message() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'pg_temp'
+    AS $$
+BEGIN
+    DELETE FROM "core".audit_messages m USING "core".audit_log a
+    WHERE a.letter_id = NEW.letter_id AND NEW.details @> jsonb_build_object('audit_id', a.id)
+      AND m.audit_id = a.id AND m.expires
+      AND NOT EXISTS (SELECT FROM "core".dead_letters WHERE id = NEW.letter_id);
+    RETURN NULL;
+END $$;
+
 CREATE FUNCTION core.finish_run(_job_id text, _consumer text, _run bigint, _result bytea, _keeps_row boolean, _skips_replay boolean) RETURNS TABLE(_letter_id bigint, _released jsonb)
     LANGUAGE plpgsql
     SET enable_seqscan TO 'off'
@@ -1520,7 +1532,8 @@ CREATE TABLE core.audit_messages (
     body bytea NOT NULL,  -- The exact message body.
     headers bytea NOT NULL,  -- The headers, losslessly encoded.
     properties bytea NOT NULL,  -- The properties, losslessly encoded.
-    about text NOT NULL  -- The rest as JSON: task, queue, ordering key, correlation ID, every failure with its traceback.
+    about text NOT NULL,  -- The rest as JSON: task, queue, ordering key, correlation ID, every failure with its traceback.
+    expires boolean DEFAULT true  -- Whether it goes with its dead letter by default. Null if it was stored before revision 0054.
 );
 
 -- The hash chain over the audit log, one seal for each of its rows: see audit.
@@ -2416,6 +2429,8 @@ CREATE TRIGGER close_fence AFTER UPDATE ON core.dead_letters FOR EACH ROW WHEN (
 CREATE TRIGGER close_fence_of_deleted AFTER DELETE ON core.dead_letters FOR EACH ROW WHEN ((old.resolved_at IS NULL)) EXECUTE FUNCTION core.close_fence();
 
 CREATE TRIGGER erased BEFORE DELETE ON core.audit_messages FOR EACH ROW EXECUTE FUNCTION core.audit_messages_are_kept();
+
+CREATE TRIGGER expire_audit_message AFTER INSERT ON core.audit_log FOR EACH ROW WHEN (((new.action = 'erased'::text) AND (NOT has_table_privilege(('core.audit_messages'::regclass)::oid, 'DELETE'::text)))) EXECUTE FUNCTION core.expire_audit_message();
 
 CREATE TRIGGER keep_dead_letter BEFORE INSERT ON core.audit_log FOR EACH ROW WHEN (((new.letter_id IS NOT NULL) AND (NOT (has_table_privilege(('core.dead_letters'::regclass)::oid, 'SELECT'::text) AND has_table_privilege(('core.audit_messages'::regclass)::oid, 'INSERT'::text))))) EXECUTE FUNCTION core.keep_dead_letter();
 

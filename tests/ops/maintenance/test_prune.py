@@ -331,7 +331,7 @@ def test_pruning_one_tenant_does_not_read_the_dead_letters_of_others(place: Plac
     read = text("SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'dead_letters'")
     with place.database.begin() as session:
         before = session.scalar(read)
-        assert place.store.dead_letters.prune(session, SERVICE, "7", timedelta(days=90), 1000) == 1
+        assert len(place.store.dead_letters.prune(session, SERVICE, "7", timedelta(days=90), 1000)) == 1
         assert session.scalar(read) - before < 20
 
 
