@@ -93,7 +93,9 @@ def in_autocommit() -> None:
 
 @harness.job(name="routed", together=8)
 def routed(session: orm.Session, job: Job) -> None:
-    session.connection({"bind": engines[SHARDS[0]]}).exec_driver_sql(INSERT, (job.id, 0))
+    connection = session.connection({"bind": engines[SHARDS[0]]})
+    if harness.once(connection, "posting"):
+        connection.exec_driver_sql(INSERT, (job.id, 0))
 
 
 @harness.job(name="routed_to_connection")
@@ -101,7 +103,8 @@ def routed_to_connection(session: orm.Session, job: Job, has_begun: bool) -> Non
     connection = kept_connections[job.id] = engines[SHARDS[0]].connect()
     if has_begun:
         connection.exec_driver_sql("SET search_path = public")
-    session.connection({"bind": connection}).exec_driver_sql(INSERT, (job.id, 0))
+    if harness.once(session.connection({"bind": connection}), "posting"):
+        connection.exec_driver_sql(INSERT, (job.id, 0))
 
 
 @harness.job(name="dies", atomic=False)

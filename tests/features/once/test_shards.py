@@ -60,11 +60,11 @@ def site(request, servers, tmp_path_factory):
         servers.databases().drop(url)
 
 
-def test_retried_job_writes_once_and_warns_only_of_what_is_unguarded(site):
+def test_retried_job_writes_once_and_is_refused_what_is_unguarded(site):
     jobs = [site.wait(site.send(task)) for task in ("guarded", "unguarded")]
-    assert [site.postings(job_id)[0] for job_id in jobs] == [[0], [0, 1, 1]]
-    assert site.has_logged("Job unguarded at")
-    assert not site.has_logged("Job guarded at")
+    assert [site.postings(job_id)[0] for job_id in jobs] == [[0], [0]]
+    assert site.state.letter(jobs[0]) is None
+    assert "guard the write with once()" in site.state.letter(jobs[1]).error_message
     assert not site.has_logged("workers cannot run them yet")
 
 
