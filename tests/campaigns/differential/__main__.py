@@ -2,7 +2,7 @@
 
 The stories are a success, a retry, a final failure, a duplicate after either ending, and a replay. The campaign fails
 on a difference that `tests/compat/differential/differences.py` does not explain. A complete run also fails on a row of
-that file that explains nothing. Its known faults are listed, and are expected failures of the sample.
+that file that explains nothing.
 """
 
 import argparse
