@@ -86,8 +86,8 @@ WITHOUT_DATA = {
     *(f"alerts {name}" for name in ("retry", "mute", "unmute", "test")),
     *(f"console token {name}" for name in ("create", "revoke")),
 }
-#: A stream that never ends, and routes that read no recorded row.
-OTHER_ROUTES = re.compile(r"/live|/static/|/sign-in|/stack|\{act_id\}|\{sha256\}")
+#: Routes that read no recorded row.
+OTHER_ROUTES = re.compile(r"/static/|/sign-in|/stack|\{act_id\}|\{sha256\}")
 PARAMETERS = {
     r"(?<=causes/)\{number:int\}": "{cause}",
     r"\{(number:int|dead_letter_id)\}": "{letter}",

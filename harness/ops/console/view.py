@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from importlib import import_module
 from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
@@ -280,4 +281,5 @@ def templates() -> Environment:
     made.globals |= {name: getattr(formats, name) for name in names}
     made.globals |= {"describe_bulk": describe_bulk, "pluralize": pluralize, "colours": COLOURS}
     made.globals["to_queue_field"] = TO_QUEUE
+    made.globals["version"] = import_module("harness").__version__  # browsers cache the static files
     return made

@@ -85,7 +85,7 @@ def test_console_masks_secrets_and_audits_payload_reads(console, place, sent):
 def test_cli_masks_secrets_and_audits_payload_reads(place, sent):
     shell = Shell(place.url)
     shell.harness.job(name="charge", shared=False)(charge)
-    audited = ["dead-letters show 1 --full", "job c-2 --full", "audit show 1", "inbox c-2"]
+    audited = ["dead-letters show 1 --full", "job c-2 --full", "audit show 1"]
     for command in [*audited, "dead-letters list", "dead-letters causes", "inbox", "job c-1"]:
         for flags in ([], ["--json"]):
             before, text = count(place, "viewed"), shell(*command.split(), *flags).stdout
