@@ -42,7 +42,7 @@ def define(shop):
     def report(outcome: str):
         if outcome == "fail":
             raise Permanent("no")
-        return {"json": {"total": 3}, "large": "x" * 2**20, "object": range(3)}[outcome]
+        return {"json": {"total": 3}, "large": "x" * 2**20, "object": range(3), "none": None}[outcome]
 
     task(name="report", base=StatusTask)(report)
     task(name="ignored", base=StatusTask, ignore_result=True)(report)

@@ -50,9 +50,14 @@ def test_replay_of_a_dead_job_calls_its_hooks(shop):
 
 
 @pytest.mark.parametrize(("job", "outcome"), [("ignored", "json"), ("report", "large"), ("report", "object")])
-def test_result_that_is_ignored_large_or_not_json_is_not_stored(shop, job, outcome):
+def test_duplicate_calls_no_hook_if_its_result_was_not_stored(shop, job, outcome):
     job_id = send_in_turn(shop, getattr(shop, job), outcome, outcome)
-    assert (shop.notes(job_id)[-1], read_stored_result(shop, job_id)) == ("done None", None)
+    assert (len(shop.notes(job_id)), read_stored_result(shop, job_id)) == (2, None)
+    assert "done None" not in shop.notes(job_id)
+
+
+def test_duplicate_of_a_job_that_returns_none_calls_its_hooks_despite_ignore_result(shop):
+    assert shop.notes(send_in_turn(shop, shop.ignored, "none", "none")) == ["running", "done None"] * 2
 
 
 def test_duplicate_passes_the_first_result_to_a_receiver_of_that_task(shop):

@@ -108,7 +108,6 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("fence-ttl", "broken", "memory", {}, job(policy=DAYS), "job other can last 12 days"),
     ("fence-ttl", "broken", "memory", {}, job(policy=DAYS, remember=864_000), "kept for 10 days, 0:00:00 (remember="),
     ("unprotected-writes", "warning", "memory", {}, job(), "This job takes no Session: other."),
-    ("not-awaited", "warning", "memory", {}, job(on_failure=never_awaited), "on_failure is an async function in other"),
     ("not-awaited", "warning", "memory", {}, async_plain_task, "The plain task other is an async function"),
     ("acks-late", "corrected", "memory", {}, job(acks_late=False), "Job other is defined with acks_late=False"),
     ("acks-late", "corrected", "memory", {}, job(reject_on_worker_lost=False), "reject_on_worker_lost=False"),

@@ -136,7 +136,7 @@ def configure(patterns: Sequence[str], url: URL, anything: dict[str, Any]) -> No
     Harness(app, sessions=sessionmaker(), track=["*", "!shop.ping"], history="ids", schema="jobs")
     Harness(app, database_url=url, track=patterns, track_swallowed=("shop.*",), external_queues={"mail"})
     Harness(app, database_url=os.environ.get("URL"), relay=os.environ.get("RELAY", "off"), history=True)
-    Harness(app, lease=300, run_lease="5m", processed_ttl=timedelta(days=30), prune_every=None, letters_ttl="90d")
+    Harness(app, lease=300, run_lease="5m", processed_ttl=timedelta(days=30), prune_every=None, dead_letters_ttl="90d")
     Harness(app, alerts=[{"type": "webhook", "url": "$URL"}], alert_quiet={"start": 22, "end": "7:00"})
     Harness(app, policies={"mail": Policy()}, on_begin=lambda session, tenant: None, once_databases=["django:ledger"])
     mixed = {"track": ["*"], "pool_size": 2}

@@ -1,4 +1,4 @@
-"""Warn the sender of a job about a send that will not do what it seems to."""
+"""Reject or warn of a send that will not do what it seems to."""
 
 import sys
 import warnings
@@ -15,7 +15,7 @@ from harness.jobs.sending import is_dual_write
 from harness.runtime import JobBase
 
 
-def warn_of_own_id(task: JobBase, task_id: JobId, running: Invocation) -> None:
+def reject_own_id(task: JobBase, task_id: JobId, running: Invocation) -> None:
     """Raise `UsageError` if a job sends itself under its own ID."""
     if running.task is task and normalize_id(task_id) == running.job.id:
         raise UsageError(
