@@ -240,7 +240,7 @@ async def mails_with_own_commits(store, call):
     await mail_each(store, call, store.commit)
 
 
-@job(max_retries=0)
+@job(max_retries=0, policy=None)
 async def updates_locked_row_outside(store, call):
     await store.update("running")
     with call.job.outside_transaction():
