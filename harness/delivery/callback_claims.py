@@ -30,6 +30,9 @@ log = logging.getLogger("harness")
 
 #: The header of a claim's message. It holds the ID of the job.
 CALLBACKS_OF = "harness_callbacks_of"
+#: No worker can decode such a message, so none runs the job for it. The header has the job's own content type.
+_UNDECODABLE = "application/x-harness-claim"
+_CONTENT_TYPE = "harness_content_type"
 
 
 @cache
@@ -49,7 +52,8 @@ class CallbackClaim:
         self._is_written = context.store.holders.is_available(sql)
         if not self._is_written:
             return
-        message = replace(job.message, headers=job.message.headers | {CALLBACKS_OF: job.job_id})
+        headers = job.message.headers | {CALLBACKS_OF: job.job_id, _CONTENT_TYPE: job.message.content_type}
+        message = replace(job.message, headers=headers, content_type=_UNDECODABLE)
         arrival = replace(job, job_id=self._key.job_id, message=message, ordering_key=None, sequence=None)
         holder = context.holder._replace(generation=self._number, job_id=self._key.job_id)
         context.store.runs.start(sql, arrival, holder, NewFence(context.timeouts.fence_wait_ms, 0.0))
@@ -85,12 +89,13 @@ def settle_expired_claim(context: Context) -> Stale:
     message = delivery.arrival.message
     headers = dict(message.headers)
     job_id = str(headers.pop(CALLBACKS_OF))
+    message = replace(message, content_type=headers.pop(_CONTENT_TYPE, None), headers=headers)
     with context.begin("callbacks_skipped") as session:
         fence = context.store.fence.get(session, delivery.key, lock=True)
         row = context.store.inbox.lock(session, delivery.key, delivery.generation or 0)
         is_claimed = fence is not None and fence.state is FenceState.CLAIMED
         if row is not None and (not is_claimed or is_abandoned(context, session, row)):
             _delete_claim(context, session, delivery.key, row.generation)
-            job = replace(delivery.arrival, job_id=job_id, message=replace(message, headers=headers))
+            job = replace(delivery.arrival, job_id=job_id, message=message)
             write_skipped_callbacks(context, session, job)
     return Stale()

@@ -319,8 +319,11 @@ async def abandons_a_block(db, job):
         await debited.wait()
         raise ConnectionError
 
+    tasks = [asyncio.create_task(each()) for each in (transfer, call_bank) if IS_ASYNC]
     with contextlib.suppress(ConnectionError):
-        await (asyncio.gather(transfer(), call_bank()) if IS_ASYNC else transfer())
+        await (asyncio.gather(*tasks) if IS_ASYNC else transfer())
+    for task in tasks:
+        task.cancel()
 
 
 @twin(own=False)

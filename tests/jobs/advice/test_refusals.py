@@ -276,7 +276,7 @@ def test_only_a_job_that_was_killed_in_its_callbacks_leaves_a_dead_letter(site):
     until(lambda: count_calls(site, "has_slow_callback"))
     assert_done(site, "is_killed_in_callback", ["order"])
     letter = until(lambda: state.letter("is_killed_in_callback#after-commit"), 90)
-    assert "may not have run" in letter.error_message
+    assert ("may not have run" in letter.error_message, letter.content_type) == (True, "application/json")
     site.deployment.client.set("go:has_slow_callback", 1)
     until(lambda: not state.sql("SELECT FROM core.processed_jobs WHERE job_id ~ '#callbacks'"))
     until(site.deployment.is_empty)
