@@ -12,13 +12,13 @@ from tests.rigs.apps.shop import load, note, run
 from tests.rigs.workers import until
 
 DEADLOCK = text("DO $$ BEGIN RAISE 'deadlock detected' USING errcode = '40P01'; END $$")
-FAILURES = text("SELECT failures FROM core.inbox WHERE job_id = :id")
+STARTS = text("SELECT count(*) FROM ledger WHERE job_id = 'started ' || :id")
 
 
 def define(shop):
     def work(session, job, label, deadlocks):
         note(session, label, job.id)
-        if len(session.scalar(FAILURES, {"id": job.id}) or ()) < deadlocks:
+        if deadlocks and session.scalar(STARTS, {"id": job.id}) <= deadlocks:
             session.execute(DEADLOCK)
 
     class NotesStart(JobTask):

@@ -8,6 +8,7 @@ from kombu import Exchange, Queue
 
 from harness import Harness
 from harness.core.errors import ConfigError
+from harness.db.errors import SchemaOutdated
 from harness.features.sources.source import chosen_sources
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.postgresql import _count_connections
@@ -101,8 +102,8 @@ def test_source_needs_a_broker_of_its_own(build):
 
 
 def test_older_schema_says_to_migrate(build, database):
-    downgrade(database, revision="0034")
-    with pytest.raises(ConfigError, match="harness migrate"):
+    downgrade(database, revision="0051")
+    with pytest.raises(SchemaOutdated, match="harness migrate"):
         build().app.send_task("mail")
 
 

@@ -15,7 +15,6 @@ from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.ops.checks.run import diagnose
 from harness.ops.maintenance import history
-from harness.schema import migrations
 from tests.features.history.commands import find, shell
 from tests.features.history.sample import CHECKOUT, record, run, traffic
 from tests.ops.cli.conftest import Shell
@@ -264,16 +263,6 @@ def test_check_accepts_free_text_once_the_tasks_are_chosen(place: Place, setting
     shell = Shell(place.url, **settings)
     assert "free text" not in read_check(shell)
     shell.close()
-
-
-def test_older_schema_is_reported_and_breaks_nothing_else(place: Place, shell: Shell) -> None:
-    place.done("job")
-    migrations.downgrade(place.url, revision="0044")
-    assert read_check(shell).startswith("warning The table run_batches is missing")
-    assert "harness migrate" in shell("runs", code=1).stderr
-    assert "done" in shell("job", "job").stdout
-    assert shell.json("prune")["failed"] == 0
-    assert "runs" not in shell.json("erase", "--job-id", "job", "--reason", "asked", "--yes")
 
 
 @pytest.mark.slow

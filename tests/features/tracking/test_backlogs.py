@@ -52,21 +52,15 @@ def test_acknowledgement_deletes_the_rows_of_finished_runs(database, tmp_path, p
         assert len(shop.state.letters()) == 1
 
 
-@pytest.mark.parametrize("obstacle", ["released schema", *DENIED, "downgraded while running"])
+@pytest.mark.parametrize("obstacle", DENIED)
 def test_runs_are_copied_without_the_function(database, tmp_path, obstacle):
     with Shop("harness://", database, tmp_path) as shop:
-        if obstacle == "released schema":
-            migrations.downgrade(database, revision="0051")
-        if obstacle in DENIED:
-            role = f"worker_{uuid4().hex}"
-            shop.state.sql(f"CREATE ROLE {role} LOGIN PASSWORD 'dummy'; GRANT ALL ON ledger, ledger_id_seq TO {role}")
-            shop.state.sql("; ".join(migrations.grants("core", role)))
-            shop.state.sql(f"REVOKE EXECUTE ON FUNCTION core.{DENIED[obstacle]} FROM PUBLIC, {role}")
-            shop.database = make_url(database).set(username=role, password="dummy").render_as_string(False)
+        role = f"worker_{uuid4().hex}"
+        shop.state.sql(f"CREATE ROLE {role} LOGIN PASSWORD 'dummy'; GRANT ALL ON ledger, ledger_id_seq TO {role}")
+        shop.state.sql("; ".join(migrations.grants("core", role)))
+        shop.state.sql(f"REVOKE EXECUTE ON FUNCTION core.{DENIED[obstacle]} FROM PUBLIC, {role}")
+        shop.database = make_url(database).set(username=role, password="dummy").render_as_string(False)
         shop.start(concurrency=1)
-        if obstacle == "downgraded while running":
-            until(shop.send("before").successful, 60)
-            migrations.downgrade(database, revision="0051")
         shop.state.sql(AUDIT)
         run_backlog(shop)
         assert shop.state.sql(COPIED_WITH_ACKNOWLEDGEMENT) == [(False,)] * 40

@@ -131,15 +131,15 @@ def test_replayed_failure_that_is_swallowed_sends_its_callbacks_once(shop):
     assert (shop.calls("order"), shop.calls("link")) == (3, 1)
 
 
-def test_downgrade_keeps_the_dead_letters_and_workers_name_the_migration(shop):
+def test_downgrade_keeps_the_dead_letters(shop):
     worker = shop.start(**SETTINGS)
     shop.send("before", "log_text")
     shop.dead_letter("before")
     worker.end()
     downgrade(shop.database, revision="0034")
+    assert shop.state.sql("SELECT reason FROM core.dead_letters") == [("outcome_unknown",)]
+
+
+def test_pattern_that_matches_no_tracked_task_is_logged(shop):
     worker = shop.start(**SETTINGS | {"harness_track_swallowed": ["early", "untracked"]})
-    shop.send("after", "log_text")
-    worker.wait_for_log("harness_track_swallowed needs revision")
-    shop.send("raises", "raise")
-    assert (shop.dead_letter("before").reason, shop.dead_letter("raises").reason) == ("outcome_unknown", "exhausted")
     assert "pattern 'untracked' matches no tracked task" in worker.text()

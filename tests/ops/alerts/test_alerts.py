@@ -13,7 +13,6 @@ import pytest
 from celery import Celery
 from standardwebhooks import Webhook
 
-from harness import Unique
 from harness.app import Harness
 from harness.core import failpoints as hooks
 from harness.core.errors import ConfigError
@@ -26,8 +25,7 @@ from harness.ops.alerts.alerter import deliver, evaluate, watch_alerts
 from harness.ops.alerts.queries import CLOSED, OPENED, Alerts
 from harness.ops.audit.seals import seal
 from harness.ops.letters.replay import discard_many
-from harness.store.heartbeats import RELAY, WATCH
-from harness.worker.sidecars.election import get_roles
+from harness.store.heartbeats import RELAY
 from tests.ops.alerts.alerting import OLD_SECRET, SECRET, Make, better_stack, later, make, run, webhook
 from tests.project.docs.pages import DOCS, blocks
 from tests.rigs.alert_receivers import Answer, BetterStack, Receiver
@@ -369,22 +367,6 @@ def test_alert_that_another_worker_closes_is_resolved_in_every_channel(place: Pl
         run(with_channel)
         assert len(hook.requests) == 2
     assert place.run("SELECT event FROM core.alert_deliveries ORDER BY id") == [(OPENED,), (CLOSED,)]
-
-
-def test_worker_without_limits_leaves_the_alert_about_an_older_release_open(place: Place, make: Make) -> None:
-    affected, other = make(), make()
-
-    @affected.job(name="index", shared=False, unique=Unique("all"))
-    def index() -> None: ...
-
-    place.run(f"""INSERT INTO core.workers (service, run, status) VALUES ('{SERVICE}', '1', '{{"name": "old"}}')""")
-    evaluate(affected)
-    evaluate(other)
-    assert place.run("SELECT subject FROM core.alerts WHERE closed_at IS NULL") == [("older",)]
-    assert get_roles(affected)[WATCH] > get_roles(other)[WATCH]
-    place.run("DELETE FROM core.workers")
-    evaluate(other)
-    assert place.run("SELECT subject FROM core.alerts WHERE closed_at IS NULL") == []
 
 
 def test_frozen_process_loses_the_lock_on_alerts(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,6 @@ from harness.ops.alerts.notifications import reconcile
 from harness.ops.alerts.queries import Alerts
 from harness.ops.metrics import health
 from harness.ops.metrics.collector import ServiceMetrics, exposition
-from harness.schema.migrations import downgrade
 from harness.store.heartbeats import BEAT, BEAT_ITSELF, RELAY, WATCH
 from harness.worker.queues import QueueStats
 from tests.ops.alerts.activity import NO_BEAT, lose_worker, report, seen, succeed
@@ -305,13 +304,6 @@ def test_entry_that_becomes_overdue_as_beat_returns_has_time_to_succeed(look, pl
     assert look() == [f"-{NO_BEAT}"]
     settle(place)
     assert look() == ["missed:a"]
-
-
-def test_cause_suppresses_its_symptom_on_the_previous_schema(look, place):
-    miss(place, "a")
-    downgrade(place.url, "core", "0044")
-    seen(place, BEAT, BEAT_ITSELF, 130)
-    assert look() == [NO_BEAT]
 
 
 def test_health_fails_while_nothing_evaluates_alerts(look, place, make, hook):  # noqa: F811

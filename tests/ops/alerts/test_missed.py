@@ -87,12 +87,6 @@ def test_fence_proves_a_success_that_no_worker_reported(look, place):
     assert look(600) == {"missed:plain"}
 
 
-def test_worker_of_an_older_release_may_have_run_a_tracked_entry(look, place):
-    report(place)
-    place.run("UPDATE core.workers SET status = status - 'reserved'")
-    assert look(600) == {"missed:job"}
-
-
 def test_new_watch_process_lets_workers_catch_up(look, place, shell):
     place.run("UPDATE core.schedule_entries SET watched_since = now() - interval '1 day'")
     ScheduleWatcher()(shell.harness)

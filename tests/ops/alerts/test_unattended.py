@@ -2,7 +2,6 @@
 
 import pytest
 
-from harness.schema.migrations import downgrade, upgrade
 from harness.worker.queues import QueueStats
 from tests.ops.alerts.activity import report
 from tests.ops.alerts.alerting import open_alerts
@@ -57,13 +56,3 @@ def test_paused_queue_raises_nothing(look, place):
 @pytest.mark.parametrize("settings", [{"alert_unattended": None}, {"alert_severity": {"unattended:gpu": "off"}}])
 def test_alert_can_be_turned_off(look, settings):
     assert [look(**settings), look(120, **settings)] == [{}, {}]
-
-
-@pytest.mark.slow
-def test_queue_that_was_abandoned_before_the_upgrade_alerts_only_when_it_recurs(look, place):
-    report(place)
-    downgrade(place.url, "core", "0034")
-    assert open_alerts(place) == {}
-    upgrade(place.url, "core")
-    assert [look(oldest=9000), look(120, oldest=9120)] == [{}, {}]
-    assert [look(depth=0), look(), look(120)] == [{}, {}, OPEN]

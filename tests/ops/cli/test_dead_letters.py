@@ -25,9 +25,9 @@ def test_list_shows_pending_dead_letters_newest_first(place: Place, shell: Shell
     out = shell("dead-letters", "list").stdout
     assert out.splitlines() == [
         "id  age  reason     attempts  task",
-        f" {third}  2h   exhausted         5  pay",
+        f" {third}  2 h  exhausted         5  pay",
         "    order-3: Timeout: no answer",
-        f" {second}  2h   exhausted         5  ship",
+        f" {second}  2 h  exhausted         5  ship",
         "    order-2: Timeout: no answer",
         "2 dead letters",
     ]
@@ -222,7 +222,6 @@ def test_exit_codes_of_replay(place: Place, shell: Shell) -> None:
     first, second = place.dead("a"), place.dead("b")
     place.run("ALTER TABLE core.inbox ADD CONSTRAINT no_b CHECK (job_id <> 'b')")
     found = shell.json("dead-letters", "replay", first, second, 999, code=4)
-    del found["letters"]  # deprecated
     assert {**found, "results": None} == {
         "matched": 3, "dry_run": False, "replayed": 1, "resolved": 0, "refused": 1, "failed": 1, "results": None,
     }  # fmt: skip
@@ -272,7 +271,6 @@ def test_ids_and_filters_intersect(place: Place, shell: Shell) -> None:
         "matched": 1,
         "dry_run": True,
         "results": [{"dead_letter_id": second, "result": "replayed"}],
-        "ids": [second],
     }
 
 

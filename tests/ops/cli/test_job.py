@@ -35,7 +35,7 @@ def test_job_full_prints_all_details(place: Place, shell: Shell) -> None:
     )
     out = shell("job", "order-1", "--full").stdout
     for word in (
-        "job order-1: pay", "in 2h", "2 failed (0 deliveries", "no queue", "billing/pay", "corr", "payments",
+        "job order-1: pay", "in 2 h", "2 failed (0 deliveries", "no queue", "billing/pay", "corr", "payments",
         '"account": 7', "2 failures", "Traceback 1 …", "bank.Timeout: no answer", "worker w1@host", "sha256",
         "application/json",
     ):  # fmt: skip
@@ -99,7 +99,7 @@ def test_unknown_job_is_explained(shell: Shell) -> None:
     for words in (
         "has no record of job nobody",
         "never sent",
-        "more than 7d ago",
+        "more than 7 days ago",
         "plain",
     ):
         assert words in printed
@@ -210,7 +210,7 @@ def test_job_id_is_rejected_as_dead_letter_id(shell: Shell) -> None:
 def test_not_ready_spends_no_attempt(place: Place, shell: Shell) -> None:
     letter_id = place.dead("a", reason=Reason.not_ready)
     place.run("UPDATE core.dead_letters SET attempts = 1")
-    assert shell("dead-letters", "list").stdout.splitlines()[1].split()[3] == "0"
+    assert shell("dead-letters", "list").stdout.splitlines()[1].split()[-2] == "0"
     assert "  attempts       0 (" in shell("dead-letters", "show", letter_id, "--full").stdout
 
 
