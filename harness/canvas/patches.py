@@ -23,7 +23,6 @@ from celery.utils.functional import _regen
 from harness.brokers.postgresql import is_postgresql
 from harness.canvas.later_steps import GeneratedId, copy_canvas, has_later_steps_to_name, name_later_steps
 from harness.core.forks import PerProcess
-from harness.core.hints import read_signature
 from harness.core.ids import ordered_id
 from harness.core.job_ids import normalize_id, normalize_task_id
 from harness.core.marks import MarkedDict, MarkedList
@@ -118,6 +117,8 @@ def _prepare_steps(prepare: Method, chain: Any, /, *args: Any, **kwargs: Any) ->
     app = _find_app(chain) or current_app
     if not has_later_steps_to_name(app, list(chain.tasks)):
         return prepare(chain, *args, **kwargs)
+    from harness.core.hints import read_signature  # it loads pydantic, as only a job's producer does
+
     call = read_signature(prepare).bind(chain, *args, **kwargs)
     if call.arguments.get("clone", True):  # otherwise the chain is being frozen, and keeps its IDs
         call.arguments["tasks"] = copy_canvas(app, call.arguments["tasks"])

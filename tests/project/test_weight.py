@@ -70,7 +70,7 @@ def test_sending_jobs_loads_no_operations(database):
 
         harness = Harness(app, database_url={database!r})
 
-        @harness.job(status=True, unique=True, limits=Limit("mail", concurrency=1))
+        @harness.job(status=True, unique="{{number}}", limits=Limit("mail", concurrency=1))
         def job(number: int): ...
 
         @harness.job

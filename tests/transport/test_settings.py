@@ -5,10 +5,10 @@ from contextlib import closing
 import pytest
 from celery import Celery
 from kombu import Exchange, Queue
+from kombu.exceptions import OperationalError
 
 from harness import Harness
 from harness.core.errors import ConfigError
-from harness.db.errors import SchemaOutdated
 from harness.features.sources.source import chosen_sources
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.postgresql import _count_connections
@@ -103,7 +103,7 @@ def test_source_needs_a_broker_of_its_own(build):
 
 def test_older_schema_says_to_migrate(build, database):
     downgrade(database, revision="0051")
-    with pytest.raises(SchemaOutdated, match="harness migrate"):
+    with pytest.raises(OperationalError, match="harness migrate"):
         build().app.send_task("mail")
 
 

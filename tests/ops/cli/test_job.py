@@ -104,7 +104,7 @@ def test_unknown_job_is_explained(shell: Shell) -> None:
     ):
         assert words in printed
     assert shell.json("job", "nobody", code=3) == []
-    assert "harness job order-1" in shell("inbox", "order-1", code=3).stderr
+    assert "harness job order-1" in shell("inbox", "order-1", code=2).stderr
 
 
 def test_unknown_job_hint_uses_queue_depth() -> None:

@@ -16,7 +16,7 @@ from harness import Harness, Job, Permanent, Policy, backoff
 
 assert Path(inspect.getfile(Harness)).is_relative_to(os.environ["ROLLOUT_TREE"]), "the code of another release"
 if oldest := os.environ["ROLLOUT_OLDEST"]:  # the next release
-    from harness.store import revisions
+    from harness.schema import revisions
 
     revisions.scripts = lambda: Path(os.environ["ROLLOUT_SCRIPTS"])
     revisions.OLDEST = oldest
