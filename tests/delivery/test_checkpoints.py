@@ -35,7 +35,9 @@ def test_run_that_loses_its_connection_after_a_checkpoint_resumes(runner, place)
             runner.at("checkpoint committed", lambda: place.run("SELECT pg_terminate_backend(:pid, 60000)", pid=pid))
         in_three_steps(session, job)
 
-    assert runner.run(handler) == Completed()
+    outcome = runner.run(handler)
+    assert (type(outcome), outcome.spends_attempt) == (Deferred, False)
+    assert runner.run(handler, runner.relay()) == Completed()
     assert runner.read_notes() == ["0", "1", "2"]
 
 

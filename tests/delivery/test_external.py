@@ -293,11 +293,11 @@ def test_late_handler_does_not_affect_running_replay(db: Database) -> None:
     def replayed(session: Session, job: Job) -> None:
         found = run(db, CountingHandler(), expire(db))
         assert isinstance(found, Dead)
-        replay(db, STORE, "s", found.dead_letter_id, "ann", Events())
+        replay(db, STORE, "s", found.dead_letter_id, "ann", Events(), "checked", no_effect=True)
         delivery = Delivery(ARRIVAL, generation=row(db).generation, dispatches=1)
         crash_in_handler(db, inner, delivery)
         with pytest.raises(AlreadyReplayed):
-            replay(db, STORE, "s", found.dead_letter_id, "bob", Events())
+            replay(db, STORE, "s", found.dead_letter_id, "bob", Events(), "checked", no_effect=True)
         write_effect(session)
 
     outer = CountingHandler(replayed)
@@ -310,7 +310,7 @@ def test_unknown_outcome_can_be_replayed_manually(db: Database) -> None:
     first = abandon_claim(db)
     letter = run(db, CountingHandler(), first)
     assert isinstance(letter, Dead)
-    replay(db, STORE, "s", letter.dead_letter_id, "ann", Events())
+    replay(db, STORE, "s", letter.dead_letter_id, "ann", Events(), "checked", no_effect=True)
     calls = CountingHandler(write_effect)
     assert isinstance(run(db, calls, Delivery(ARRIVAL, generation=row(db).generation, dispatches=1)), Completed)
     assert (calls.count, state(db)) == (1, ("done", 1, 0, 0))

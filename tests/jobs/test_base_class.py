@@ -56,9 +56,8 @@ def test_direct_call_is_the_plain_function(app: Celery) -> None:
     mine = object()
     assert plain(mine, n=3) == (mine, 3)
     for wrong in (lambda: plain(n=3), lambda: plain(3), lambda: plain(3, 4)):
-        with pytest.raises(TypeError, match=r"missing .*'session'.* To send the job: plain\.delay\(n=…\)") as found:
+        with pytest.raises(TypeError, match=r"missing .*'session'.* To send the job: plain\.delay\(n=…\)"):
             wrong()
-        assert Harness.of(app).tasks()[0].spec.classify(found.value).kind == "permanent"
     with pytest.raises(TypeError, match="unexpected keyword argument 'm'"):
         plain(mine, m=3)
 

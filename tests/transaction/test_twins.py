@@ -160,7 +160,16 @@ class Twins:
     @pytest.mark.parametrize("task", ["gives_up", "gives_up-own"])
     def test_replay_runs_the_job_again(self, site, task):
         job_id, place = site.wait(site.submit(task)), site.place
-        replay(place.database, place.store, "tests", site.state.letter(job_id).id, "test", place.events)
+        replay(
+            place.database,
+            place.store,
+            "tests",
+            site.state.letter(job_id).id,
+            "test",
+            place.events,
+            "checked",
+            no_effect=True,
+        )
         until(lambda: len(site.events(job_id)) == 2)
 
     def test_jobs_of_both_kinds_share_clients(self, site):

@@ -47,7 +47,9 @@ def test_acknowledgement_that_a_restart_leaves_in_doubt_becomes_a_dead_letter(
         assert (letter.reason, letter.task, site.notes(sent)) == ("outcome_unknown", "early", [])
 
         replay = celery(
-            ["-A", worker.app, "harness", "dead-letters", "replay", str(letter.id)], worker.environment, ROOT
+            ["-A", worker.app, "harness", "dead-letters", "replay", str(letter.id), "--no-effect", "--note", "checked"],
+            worker.environment,
+            ROOT,
         )
         assert replay.returncode == 0, replay.stdout + replay.stderr
         assert site.wait(sent) == ["note"]

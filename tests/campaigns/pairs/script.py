@@ -126,7 +126,7 @@ class Script:
             for send in self.sends:
                 if send.id == job_id:
                     journal.set_flag(f"fixed-{self.case.note(send.number)}")
-            by_hand = ("dead-letters", "replay", str(letter["id"]))
+            by_hand = ("dead-letters", "replay", str(letter["id"]), "--no-effect", "--note", "checked")
             surfaces.command(*(("replay-sweep",) if self.case.has("can_replay") else by_hand))
         elif self.case.has("on_dead") and self.case.send == "ordered" and letter["reason"] != "revoked":
             self._note("discard", job_id)

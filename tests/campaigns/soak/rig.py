@@ -66,7 +66,16 @@ class SoakRig(Rig):
         """Replay dead letters as an operator would."""
         with closing(Shop(self.database)) as shop:
             harness = shop.harness
-            replay_many(harness.database, harness.store, "tests", letter_ids, "operator", harness.events)
+            replay_many(
+                harness.database,
+                harness.store,
+                "tests",
+                letter_ids,
+                "operator",
+                harness.events,
+                reason="checked",
+                no_effect=True,
+            )
 
     def finish(self, min_jobs: int = 0) -> Report:
         """End the load once `min_jobs` may have been accepted, let the jobs drain, and account for each."""

@@ -262,7 +262,17 @@ class System:
                     self.database, self.store, self.service, letter_id, "op", Events(), "no need", wait_ms=30
                 )
             else:
-                done = replay(self.database, self.store, self.service, letter_id, "op", Events(), wait_ms=30)
+                done = replay(
+                    self.database,
+                    self.store,
+                    self.service,
+                    letter_id,
+                    "op",
+                    Events(),
+                    "checked",
+                    wait_ms=30,
+                    no_effect=True,
+                )
         except Refused as refused:
             return ("refused", type(refused).__name__)
         return (str(done),)

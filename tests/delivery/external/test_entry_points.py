@@ -90,11 +90,12 @@ def test_filtered_replay_skips_unknown_outcomes(place: Place, shell: Shell) -> N
     assert "2 dead letters skipped: outcome_unknown, too_old, conflict, swallowed must be selected" in printed.stderr
     assert shell.json("dead-letters", "replay", "--task", "pay", "--yes")["replayed"] == 1
     assert place.state("a") is FenceState.DEAD
-    named = shell.json("dead-letters", "replay", "--reason", "outcome_unknown", "--dry-run")
-    assert named["results"] == [{"dead_letter_id": unknown}]
+    stated = ("--no-effect", "--note", "not at the bank")
+    named = shell.json("dead-letters", "replay", "--reason", "outcome_unknown", "--dry-run", *stated)
+    assert [each["dead_letter_id"] for each in named["results"]] == [unknown]
     discarded = shell.json("dead-letters", "discard", "--task", "pay", "--dry-run", "--note", "x")
-    assert discarded["results"] == [{"dead_letter_id": unknown}, {"dead_letter_id": late}]
-    assert shell.json("dead-letters", "replay", str(unknown))["replayed"] == 1
+    assert [each["dead_letter_id"] for each in discarded["results"]] == [unknown, late]
+    assert shell.json("dead-letters", "replay", str(unknown), *stated)["replayed"] == 1
     assert place.state("a") is FenceState.WAITING
 
 

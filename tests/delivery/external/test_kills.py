@@ -100,7 +100,7 @@ def test_killed_worker_never_repeats_the_call(
         (before, during, after), "outcome_unknown"
     )
     # The operator replays one job, which calls again with the same key, and discards another.
-    operate(worker, "replay", str(letters[during].id), "--note", "the provider has no such charge")
+    operate(worker, "replay", str(letters[during].id), "--no-effect", "--note", "the provider has no such charge")
     operate(worker, "discard", str(letters[after].id), "--note", "the provider has it")
     until(lambda: state.fence(during) == "done", 60, f"the replay is done; see {worker.log}")
     assert [calls("brief", job_id) for job_id in (before, during, after)] == [0, 2, 1]

@@ -34,7 +34,7 @@ def test_replay_waits_for_remote_call_of_later_job(
     with service.held():
         enqueue("charge", second)
         until(lambda: calls("charge", second), 60, f"the later job is making its call; see {worker.log}")
-        operate(worker, "replay", str(letter.id), "--note", "looked at")
+        operate(worker, "replay", str(letter.id), "--no-effect", "--note", "looked at")
         until(
             lambda: state.inbox(first) is None or state.inbox(first).relay_error == WAITS_ITS_TURN,
             60,

@@ -21,7 +21,9 @@ def test_failed_job_is_retried_dead_lettered_and_replayed(site):
     job_id = site.wait(site.send("fails"))
     letter = site.state.letter(job_id)
     assert (site.notes(job_id), letter.reason, letter.attempts) == (["1", "2"], "exhausted", 2)
-    replay(site.place.database, site.place.store, "tests", letter.id, "test", site.place.events)
+    replay(
+        site.place.database, site.place.store, "tests", letter.id, "test", site.place.events, "checked", no_effect=True
+    )
     until(lambda: site.state.fence(job_id) == "done", 60)
     assert (site.notes(job_id), site.state.letter(job_id)) == (["1", "2", "1"], None)
 

@@ -118,7 +118,7 @@ class Lane:
         return record_failure(self.database, self.store, self.copy(name), failure, POLICY, LIMITS, blocks=blocks)
 
     def replay(self, letter_id: int) -> None:
-        replay(self.database, self.store, SERVICE, letter_id, "op", Events())
+        replay(self.database, self.store, SERVICE, letter_id, "op", Events(), "checked", no_effect=True)
 
     def discard(self, letter_id: int) -> None:
         discard(self.database, self.store, SERVICE, letter_id, "op", Events(), "no need")

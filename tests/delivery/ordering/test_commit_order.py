@@ -277,7 +277,7 @@ def test_replay_waits_for_a_running_job_that_commits_checkpoints(lane: Lane) -> 
 
     def handler(args: Any, kwargs: Any, session: Any, job: Any) -> None:
         job.checkpoint(1)
-        lane.replay(dead.letter_id)
+        lane.replay(dead.dead_letter_id)
         assert lane.relay() == []
         job.checkpoint(2)
 

@@ -187,7 +187,7 @@ def test_edited_replay_does_not_displace_newer_arguments(define, harness, harnes
     with harness_jobs.running(index, 1):
         (partial(harness.app.send_task, "index") if by_name else index.apply_async)((1, 5), task_id="new")
         harness_jobs.advance(0)
-        copy = edit(harness, dead.letter_id, {"doc_id": 1, "version": 2}, "ann", "corrected")
+        copy = edit(harness, dead.dead_letter_id, {"doc_id": 1, "version": 2}, "ann", "corrected")
         harness_jobs.advance(0)
     harness_jobs.advance(0)
     assert (index.runs, harness_jobs.merged_into(copy)) == ([(1, 1), (1, 5)], "new")
@@ -197,7 +197,7 @@ def test_edited_replay_is_not_skipped(define, harness, harness_jobs):
     index = define(Unique("{doc_id}", while_running="skip"), act=refuse_first_version)
     dead = harness_jobs.run(index, 1, 1)
     with harness_jobs.running(index, 1):
-        edit(harness, dead.letter_id, {"doc_id": 1, "version": 2}, "ann", "corrected")
+        edit(harness, dead.dead_letter_id, {"doc_id": 1, "version": 2}, "ann", "corrected")
         harness_jobs.advance(0)
     harness_jobs.advance(0)
     assert index.runs == [(1, 1), (1, 2)]

@@ -81,7 +81,7 @@ def test_terminated_default_job_can_be_replayed(site):
     job_id = site.start("default")
     assert site.terminate(job_id) == "terminated"
     site.release(job_id)
-    site.shell("dead-letters", "replay", site.state.letter(job_id).id)
+    site.shell("dead-letters", "replay", site.state.letter(job_id).id, "--no-effect", "--note", "checked")
     site.wait_for_pid(job_id)
     site.release(job_id)
     site.wait_until_done(job_id)

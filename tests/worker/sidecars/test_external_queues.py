@@ -135,7 +135,16 @@ def test_job_for_another_schema_runs_once_before_and_after_the_fix(open_sender, 
     for service in ("web", "tests"):  # the second is also the receiver's
         fixed = open_sender(service=service, external_queues=["jobs"])
         if service == "web":
-            replay(fixed.harness.database, fixed.harness.store, "web", letter.id, "ada", fixed.harness.events)
+            replay(
+                fixed.harness.database,
+                fixed.harness.store,
+                "web",
+                letter.id,
+                "ada",
+                fixed.harness.events,
+                "checked",
+                no_effect=True,
+            )
         for _ in range(2):
             fixed.enqueue(service)
             fixed.resend()
