@@ -1,6 +1,7 @@
 """Spell a character as `<U+00E9>`, for a database whose encoding lacks it.
 
-Unlike a backslash, this form means nothing in JSON, an array literal or a LIKE pattern.
+Unlike a backslash, this form means nothing in JSON, an array literal or a LIKE pattern. Such databases
+hold IDs, errors and tenants in this form, so it must not change.
 """
 
 import re

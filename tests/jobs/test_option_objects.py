@@ -128,7 +128,7 @@ def test_option_that_would_not_apply_is_rejected(define, given, problem):
 
 
 @pytest.mark.parametrize(
-    "own", [{"status": "beta"}, {"status": lambda self: 1}, {"atomic": True}, {"limits": {"a": 1}}]
+    "own", [{"status": "beta"}, {"status": lambda self: 1}, {"atomic": True}, {"limits": {"a": 1}}, {"limits": None}]
 )
 def test_attribute_of_a_plain_class_that_cannot_set_the_option_stays(define, own):
     spec = define(base=type("Plain", (Task,), own)).spec
@@ -150,3 +150,7 @@ def test_async_hook_is_rejected(define, hook):
     with pytest.raises(UsageError, match=f"{hook} is an async def"):
         define(base=type("Base", (JobTask,), {hook: never_awaited}))
     assert define(base=type("Base", (JobTask,), {hook: lambda *args: None})).is_job
+
+
+def test_attribute_that_is_more_than_a_slip_from_an_option_is_accepted(define):
+    assert define(base=type("Base", (JobTask,), {"automatic": False}), unique_key="{a}").spec.atomic

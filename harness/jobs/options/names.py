@@ -10,12 +10,10 @@ from celery import Task
 
 from harness.core.errors import UsageError
 from harness.core.validation import Signature
-from harness.jobs.options.option import NewOption, Option
+from harness.jobs.options.option import Option
 
 #: Minimum similarity to an option for a name to count as a typo.
 CUTOFF = 0.85
-#: The same for a `NewOption`, if the value suits it.
-_NEW_CUTOFF = 0.75
 #: Decorator options that are not attributes of `Task`.
 _DECORATOR_OPTIONS = frozenset(
     {"base", "bind", "name", "shared", "lazy", "validate"}
@@ -73,10 +71,7 @@ def _find_by_value(
 ) -> Option | None:
     """Return the option that `name` misspells, if `value` suits it and no base class uses the name."""
     for option in options:
-        is_close = _is_one_slip_from(name.lower(), option.name) or (
-            isinstance(option, NewOption) and difflib.SequenceMatcher(None, name, option.name).ratio() >= _NEW_CUTOFF
-        )
-        if is_close and option.resembles(value, signature):
+        if _is_one_slip_from(name.lower(), option.name) and option.resembles(value, signature):
             is_own = sum(name in vars(owner) for owner in job.__mro__) > 1
             return None if is_own or (inspect.isroutine(value) and not _is_in_decorator(job, name)) else option
     return None

@@ -141,7 +141,7 @@ class NewOption(Option):
         if _is_method(owner, self.name) and not vars(owner).get("_decorated"):
             return UNSET
         if owner in plain:
-            if self.accepts(value) and self.is_used(value):
+            if value is not None and self.accepts(value) and self.is_used(value):
                 raise self._build_clash_error(cls, owner)
             return UNSET
         hidden = next((one for one in owners if one in plain and not _is_method(one, self.name)), None)

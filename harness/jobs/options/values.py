@@ -33,7 +33,7 @@ def spells_flag(value: Any) -> bool:
 
 
 def _as_flag(value: Any) -> Any:
-    """Convert the numbers and strings whose truthiness matches their meaning, which earlier releases accepted."""
+    """Convert the numbers and strings whose truthiness matches their meaning, as from the environment."""
     if isinstance(value, str):
         return bool(value) if not value or value.strip().lower() in TRUE_WORDS else value
     return bool(value) if spells_flag(value) else value

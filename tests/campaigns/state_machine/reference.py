@@ -111,6 +111,8 @@ class Model:
     def __init__(self, world: World, fault: Fault | None = None, hold: Hold | None = None) -> None:
         self.world, self.fault, self.hold = world, fault, hold
         self.transactions = 0
+        #: Whether the delivery has called its handler, which it never does twice.
+        self.has_run = False
 
     # Transactions
 
@@ -250,7 +252,7 @@ class Model:
             except NotRelayed:
                 sent = sent.plain(own)
             except LostInHandler:
-                sent, step.lost = sent._replace(redelivered=True), True
+                sent, step.lost, self.has_run = sent._replace(redelivered=True), True, True
             except Unavailable:
                 continue
             except Busy:
@@ -266,9 +268,12 @@ class Model:
             counted = self.count(at.sent, at.lost, will_run=True)
             if counted[0] != "counted":
                 return counted
+            was_lost = at.lost
             at.sent, at.lost = at.sent.adopted(counted[2]), False
             if counted[1] > LIMITS.max_deliveries:
                 return self.decide_failure(at.sent, "crashed", final="crashed")
+            if was_lost:
+                return self.tx(lambda: self.put_back(at.sent))
         sent = at.sent
         if revoked:
             row: list[Row | None] = []
@@ -277,9 +282,37 @@ class Model:
                 return self.decide_failure(sent, "revoked")
         if sent.eta is not None and (waits := self.wait_for(sent, sent.eta)) is not None:
             return waits
+        if self.has_run:
+            return self.supersede_copies(sent)
         if doing == "invalid":
             return self.decide_failure(sent, "invalid")
         return self.work(sent, doing, rival)
+
+    def put_back(self, sent: Sent) -> Result:
+        """Return a counted delivery's row to the relay, after its connection broke in the handler."""
+        if (row := self.row_of(sent, sent.generation or 0)) is None:
+            return ("stale", False)
+        row.deliveries = max(row.deliveries - 1, 0)
+        row.leased, row.available = None, self.world.now
+        return ("deferred", 0, False)
+
+    def supersede_copies(self, sent: Sent) -> Result:
+        """Make the job due again, after an outage has kept the handler's failure from being recorded."""
+
+        def act() -> Result:
+            row = self.own(sent)
+            if row is None:
+                self.reschedule(sent, None, 0.0, 0, 0)
+            else:
+                self.reschedule(sent, row, 0.0, row.attempts, row.failures, row.unready)
+                self.world.rows[sent.key].deliveries = max(row.deliveries - 1, 0)
+                self.world.rows[sent.key].lost = row.lost
+            return ("deferred", 0, False)
+
+        try:
+            return self.tx(act)
+        except NotOurs:
+            return self.tx(lambda: self.settle(sent))
 
     def record(self, sent: Sent, kind: str) -> Result:
         """Record the failure of a delivery whose handler never ran or whose process died."""
@@ -371,6 +404,7 @@ class Model:
                 if not sent.has_callbacks:
                     del world.rows[sent.key]
             self.reject_late(sent, row)
+            self.has_run = True
             world.effects[sent.job_id, sent.content] += 1
             if doing != "ok":
                 raise Failed(doing)

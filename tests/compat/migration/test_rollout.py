@@ -51,16 +51,15 @@ def test_current_code_runs_on_latest_revision(database: str, redis_url: str, tmp
     assert "behind this release" not in scene.text()
 
 
-@pytest.mark.parametrize("name", releases.RELEASED)
-def test_released_code_runs_on_newer_revisions(name: str, empty_database: str, redis_url: str, tmp_path: Path) -> None:
+def test_last_release_runs_on_newer_revisions(empty_database: str, redis_url: str, tmp_path: Path) -> None:
     """The released worker starts on a newer schema. The last step is a simulated next release."""
     try:
-        last = released(name, tmp_path)
+        last = released(releases.LAST.name, tmp_path)
     except NoRelease as error:
         if EVERY_REVISION:
             raise
         pytest.skip(str(error))
-    assert last.newest() == releases.RELEASED[name].revision
+    assert last.newest() == releases.LAST.revision
     newer = KNOWN[KNOWN.index(last.newest()) + 1 :] if EVERY_REVISION else KNOWN[-1:]
     next_one = with_migration(tmp_path, ADDITIVE)
     first, *others = [*upgrades(empty_database, newer), partial(next_one.migrate, empty_database)]

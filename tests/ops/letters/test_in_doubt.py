@@ -27,7 +27,7 @@ def letter(place, request):
 @pytest.mark.parametrize("words", [(), ("--note", "try again"), ("--no-effect",), ("--rate", "5"), ("--dry-run",)])
 def test_command_needs_the_statement_and_its_evidence(place, shell, letter, words):
     done = shell("dead-letters", "replay", str(letter), *words, code=1)
-    assert ("--no-effect and --note" in done.output, place.state("transfer")) == (True, FenceState.DEAD)
+    assert ("your evidence" in done.output, place.state("transfer")) == (True, FenceState.DEAD)
 
 
 @pytest.mark.parametrize("words", [(), ("--rate", "100")])
