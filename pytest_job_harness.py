@@ -5,8 +5,10 @@ pytest imports every installed plugin at startup, so this module imports the har
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +32,7 @@ _REHEARSAL = "harness rehearsal"
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("harness_app", "The Celery app for the harness_* fixtures, as passed to `celery -A`.")
+    parser.addini("harness_start_timeout", "The seconds that a test's worker may take to start.", default="60")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -46,6 +49,19 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Any:
 def _has_django() -> bool:
     conf = sys.modules.get("django.conf")
     return "pytest_django.plugin" in sys.modules and conf is not None and bool(conf.settings.configured)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Any:
+    """Keep Alembic's account of the migrations out of the report of the test whose fixtures happen to run them."""
+    logger = logging.getLogger("alembic.runtime")
+    if "harness_app" not in getattr(item, "fixturenames", ()) or logger.level != logging.NOTSET:
+        return (yield)
+    logger.setLevel(logging.WARNING)
+    try:
+        return (yield)
+    finally:
+        logger.setLevel(logging.NOTSET)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -171,8 +187,9 @@ def harness_start_worker(
     if not isinstance(harness_app, str):
         raise pytest.UsageError("harness_app must be a string, so that the worker process can import the app.")
     settings = get_harness(harness_app).settings
-    known = {"broker_url": harness_broker_url, "database_url": harness_database_url}
+    known: dict[str, Any] = {"broker_url": harness_broker_url, "database_url": harness_database_url}
     known |= {"service": settings.service, "schema": settings.schema_name}
+    known["start_timeout"] = _read_start_timeout(request.config)
     workers: list[Worker] = []
     request.node.stash[_WORKERS] = workers
 
@@ -185,6 +202,14 @@ def harness_start_worker(
     yield start
     for worker in workers:
         worker.stop()
+
+
+def _read_start_timeout(config: pytest.Config) -> float:
+    value = config.getini("harness_start_timeout")
+    with suppress(ValueError):
+        if 0 < (seconds := float(value)) < float("inf"):
+            return seconds
+    raise pytest.UsageError(f"harness_start_timeout must be a positive number of seconds, got {value!r}.")
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""A job with two statements, and so with ten faults to rehearse."""
+"""A job that sends one statement twice, and so with ten faults to rehearse."""
 
 import os
 
@@ -18,5 +18,5 @@ INSERT = text("INSERT INTO bench.ledger (account_id, points, sent) VALUES (:acco
 
 @harness.job
 def transfer(session: Session, account: int) -> None:
-    session.execute(INSERT, {"account": account, "points": -1})
-    session.execute(INSERT, {"account": account, "points": 1})
+    for points in (-1, 1):
+        session.execute(INSERT, {"account": account, "points": points})

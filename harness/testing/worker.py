@@ -67,6 +67,7 @@ class Worker:
         settings: Celery settings, as JSON values. The watch process is off unless `harness_watch` is set.
         options: Extra command-line arguments.
         environment: Extra environment variables.
+        start_timeout: The maximum time for each start, in seconds.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class Worker:
         settings: Mapping[str, Any] | None = None,
         options: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
+        start_timeout: float = 60.0,
     ) -> None:
         reject_string(options, "options")
         self.app = app
@@ -96,6 +98,7 @@ class Worker:
         self.database_url = database_url
         #: The results of the rehearsals that have passed.
         self.rehearsals: list[Rehearsal] = []
+        self._start_timeout = start_timeout
         self._options = ["-c", str(concurrency), "-l", "INFO", "--without-gossip", "--without-mingle", *options]
         self._environment = os.environ | {
             "CELERY_BROKER_URL": broker_url,
@@ -113,11 +116,11 @@ class Worker:
             **(environment or {}),
         }
 
-    def start(self, seconds: float = 60.0) -> Self:
+    def start(self, seconds: float | None = None) -> Self:
         """Start or restart the worker and wait until it consumes.
 
         Args:
-            seconds: The maximum time to wait.
+            seconds: The maximum time to wait. By default, `start_timeout`.
 
         Returns:
             This worker.
@@ -131,7 +134,7 @@ class Worker:
         command = [sys.executable, "-c", _LAUNCH, "-A", self.app, "worker", "-n", name]
         self.process = ProcessTree([*command, *self._options], folder=Path.cwd(), log=self.log, env=self._environment)
         try:
-            self.until(self.ready.exists, seconds, "the worker is ready")
+            self.until(self.ready.exists, self._start_timeout if seconds is None else seconds, "the worker is ready")
         except BaseException:
             self.kill()
             raise
@@ -293,6 +296,7 @@ class Worker:
         *,
         accept: Iterable[Any] = (),
         only: str | Iterable[str] = (),
+        overlap: bool | None = None,
         max_faults: int = 100,
         seconds: float = 30.0,
     ) -> Rehearsal:
@@ -306,6 +310,8 @@ class Worker:
                 may be an `async def`.
             accept: Other values that are right.
             only: The name of the one fault to try, or several names, as the report gives them.
+            overlap: Whether to also run the signature under a second ID, beside the first job. By default, a task gets
+                that fault if it is in `beat_schedule`, or its signature has no arguments.
             max_faults: The maximum number of faults to try.
             seconds: The maximum time for one run to end, with its retries and the jobs that it sends.
 
@@ -322,7 +328,7 @@ class Worker:
         from harness.testing.rehearsal.sending import reject_test_transaction
         from harness.testing.rehearsal.stage import open_stage
 
-        script = Script.build(prepare, observe, accept, only, max_faults)
+        script = Script.build(prepare, observe, accept, only, max_faults, overlap)
         reject_test_transaction()
         folder = self._start_rehearsing()
         check = partial(self.until, lambda: self.alive, 0.0, "the rehearsal is over")

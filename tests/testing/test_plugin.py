@@ -139,6 +139,34 @@ def test_plugin_starts_no_broker_for_an_app_without_one(tmp_path: Path, database
     assert run_sql(database, "SELECT n FROM bought") == [(2,)]
 
 
+SLOW_START = """\
+import pytest
+
+
+@pytest.fixture(scope="session")
+def harness_broker_url():
+    return "harness://"
+
+
+def test_start(harness_worker):
+    raise AssertionError("not reached")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_failed_start_reports_its_timeout_and_no_migrations(tmp_path: Path) -> None:
+    never_starts = "import sys, threading\nif 'worker' in sys.argv:\n    threading.Event().wait()\n"
+    (tmp_path / "shop.py").write_text(SHOP + never_starts)
+    (tmp_path / "test_shop.py").write_text(SLOW_START)
+    (tmp_path / "pytest.ini").write_text(
+        f"{INI}harness_app = shop:app\nharness_start_timeout = 1.5\nlog_level = INFO\n"
+    )
+    out = run(tmp_path, "--tb=short")
+    assert "1.5 s" in out, out
+    assert "alembic" not in out
+
+
 @pytest.mark.process
 def test_unconfigured_plugin_does_not_affect_other_tests(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(HARMLESS)

@@ -1,20 +1,25 @@
 """One call of the handler under test, and the injection of its fault."""
 
 import os
+import re
 import signal
+import socket
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, NoReturn, Protocol
 
 from harness.core.errors import Permanent
-from harness.db.drivers import unwrap
-from harness.testing.rehearsal.journal import Called, CallEnded, Fired, Reached, WorkerJournal
+from harness.db.drivers import get_descriptor, unwrap
+from harness.runtime import Runtime
+from harness.schema.tables import tables_of
+from harness.testing.rehearsal.journal import Aborted, CallbackAdded, Called, CallEnded, Fired, Reached, WorkerJournal
 from harness.testing.rehearsal.places import find_lines
 from harness.testing.rehearsal.plans import FaultPlan, Flag
-from harness.testing.rehearsal.steps import FaultKind, HandlerStep, StepPlace, StepPosition
+from harness.testing.rehearsal.steps import FaultKind, HandlerStep, SourceLine, StepPlace, StepPosition
 from harness.transaction.transaction import CURRENT
 
 #: The first words of PostgreSQL's command tags for statements that are not worth a fault, and for those that read.
@@ -26,6 +31,14 @@ _READING_TAGS = frozenset(
 
 class PendingStatement(Protocol):
     """A statement that a library is about to send."""
+
+    @property
+    def sql(self) -> str:
+        """Its text."""
+
+    @property
+    def raw(self) -> Any:
+        """Its DBAPI connection."""
 
     def send(self) -> Any:
         """Send it, and return the library's result."""
@@ -49,11 +62,12 @@ class RehearsedCall:
     #: The latest call of a handler under test in this process.
     latest: "RehearsedCall | None" = None
 
-    def __init__(self, job_id: str, package: str, plan: FaultPlan, journal: WorkerJournal) -> None:
+    def __init__(self, job_id: str, task: Any, plan: FaultPlan, journal: WorkerJournal) -> None:
         self.job_id = job_id
-        self.package = package
+        self.package: str = task.__module__.partition(".")[0]
         self.transaction = CURRENT.get()
         self.is_in_handler = False
+        self._internal_tables = _match_tables(Runtime.of(task.app).settings.schema_name)
         self._plan = plan
         self._fault = plan.read()
         self._journal = journal
@@ -89,8 +103,7 @@ class RehearsedCall:
         finally:
             self.is_in_handler = False
             self._journal.add(CallEnded(self.job_id, os.getpid(), has_returned and self._has_injected_error))
-        if self._is_due(FaultKind.duplicate_during, None):
-            self._wait_for_duplicate()
+        self._hold_if_due(None)
         if self._is_due(FaultKind.kill_after_handler, None):
             _die()
         return result
@@ -99,8 +112,9 @@ class RehearsedCall:
         """Send one of the handler's statements, unless an error is due in its place."""
         position = self._reach(is_commit=False)
         if self._is_due(FaultKind.error, position) or self._is_lasting(position):
-            self._has_injected_error = True
+            self._note_error()
             statement.fail()
+        self._cut_if_due(position, statement.raw)
         try:
             result = statement.send()
         except Exception:
@@ -108,9 +122,9 @@ class RehearsedCall:
             raise
         if (verb := statement.get_tag().partition(" ")[0]) not in _SAVEPOINT_TAGS:
             writes = verb not in _READING_TAGS
-            self._leave(
-                HandlerStep(position, writes, (writes or verb == "COMMIT") and statement.has_ended_transaction())
-            )
+            commits = (writes or verb == "COMMIT") and statement.has_ended_transaction()
+            is_internal = self._internal_tables.search(statement.sql) is not None
+            self._leave(HandlerStep(position, writes, commits, is_internal=is_internal))
         return result
 
     def before_commit(self) -> Callable[[], None]:
@@ -119,22 +133,27 @@ class RehearsedCall:
         return lambda: self._leave(step)
 
     @contextmanager
-    def committing(self, fail: Callable[[], NoReturn]) -> Iterator[None]:
-        """Note a commit of the application that the block sends. Call `fail` instead if an error is due."""
+    def committing(self, raw: Any, fail: Callable[[], NoReturn]) -> Iterator[None]:
+        """Note a commit of the application that the block sends on `raw`. Call `fail` instead if an error is due."""
         position = self._reach(is_commit=True)
         if self._is_due(FaultKind.error, position):
-            self._has_injected_error = True
+            self._note_error()
             fail()
+        self._cut_if_due(position, raw)
         yield
         self._leave(HandlerStep(position, writes=False, commits=True))
+
+    def note_callback(self, lines: tuple[SourceLine, ...]) -> None:
+        """Note an after-commit callback under the first of `lines`. A library's own has none."""
+        if lines:
+            self._journal.add(CallbackAdded(self.job_id, lines[0]))
 
     def _reach(self, *, is_commit: bool) -> StepPosition:
         place = StepPlace(is_commit, find_lines(self.package))
         with self._lock:
             self._passes[place] += 1
             position = StepPosition(place, self._passes[place])
-        if self._is_due(FaultKind.duplicate_during, position):
-            self._wait_for_duplicate()
+        self._hold_if_due(position)
         if self._is_due(FaultKind.kill_before_commit, position) or self._is_due(FaultKind.kill_in_handler, position):
             _die()
         return position
@@ -145,8 +164,11 @@ class RehearsedCall:
             _die()
 
     def _record(self, step: HandlerStep) -> None:
-        if self._fault is None or step.position.number == 1:  # after a fault, only the places matter
-            self._journal.add(Reached(self.job_id, step))
+        self._journal.add(Reached(self.job_id, step))
+
+    def _note_error(self) -> None:
+        self._has_injected_error = True
+        self._journal.add(Aborted(self.job_id))
 
     def _is_due(self, kind: FaultKind, position: StepPosition | None) -> bool:
         """Return whether to inject the fault now. Of all calls in all processes, only one is told so."""
@@ -165,9 +187,25 @@ class RehearsedCall:
             return False
         return self._is_due(fault.kind, position) or self._plan.has(Flag.fired)
 
-    def _wait_for_duplicate(self) -> None:
-        while not self._plan.has(Flag.released):
-            time.sleep(0.01)
+    def _hold_if_due(self, position: StepPosition | None) -> None:
+        """Wait while the test runs a duplicate or a second job."""
+        if self._is_due(FaultKind.duplicate_during, position) or self._is_due(FaultKind.overlap, position):
+            while not self._plan.has(Flag.released):
+                time.sleep(0.01)
+
+    def _cut_if_due(self, position: StepPosition, raw: Any) -> None:
+        """Shut down the connection's socket, so that the driver raises what it would raise in an outage."""
+        if self._is_due(FaultKind.lost_connection, position):
+            self._note_error()
+            with socket.socket(fileno=os.dup(get_descriptor(raw))) as duplicate:
+                duplicate.shutdown(socket.SHUT_RDWR)
+
+
+@cache
+def _match_tables(schema: str) -> re.Pattern[str]:
+    """Return a pattern for the qualified name of any of the harness's tables."""
+    names = "|".join(table.name for table in tables_of(schema).inbox.metadata.tables.values())
+    return re.compile(rf'(?<!\w){re.escape(schema)}"?\."?({names})\b')
 
 
 def _die() -> NoReturn:

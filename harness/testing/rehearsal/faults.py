@@ -4,7 +4,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, groupby
-from pathlib import PurePath
 
 from harness.testing.rehearsal.steps import (
     FaultKind,
@@ -31,14 +30,15 @@ class _Candidate:
 class Faults:
     """All faults that could be injected at `steps`, in the order in which to try them."""
 
-    def __init__(self, steps: Sequence[HandlerStep], form: TaskForm) -> None:
+    def __init__(self, steps: Sequence[HandlerStep], form: TaskForm, *, overlap: bool) -> None:
         self._steps = steps
         self._form = form
         self._names = _name_places({step.position.place for step in steps})
         self._statements = _group(step for step in steps if not step.position.place.is_commit)
         self._commits = _group(step for step in steps if step.commits)
+        overlaps = self._list_overlaps() if overlap else ()
         # Kills come last, because what one leaves behind, such as a lock, may outlast its run.
-        self._candidates = [*self._list_duplicates(), *self._list_errors(), *self._list_kills()]
+        self._candidates = [*self._list_duplicates(), *overlaps, *self._list_errors(), *self._list_kills()]
 
     @property
     def has_statements(self) -> bool:
@@ -75,14 +75,26 @@ class Faults:
                 if rank == _FIRST and position != commits[0]:
                     yield _Candidate(PlannedFault(FaultKind.duplicate_during, f"{name}, at {commit}", position), rank)
 
+    def _list_overlaps(self) -> Iterator[_Candidate]:
+        writes = _group(step for step in self._steps if step.writes)
+        commits = _group(step for step in self._steps if step.position.place.is_commit)
+        passes = chain(self._list_passes(writes, "write"), self._list_passes(commits, "commit"))
+        for position, subject, name, rank in passes:
+            yield _Candidate(PlannedFault(FaultKind.overlap, f"a second job before {name}", position), rank, subject)
+        if not writes and not commits:
+            yield _Candidate(PlannedFault(FaultKind.overlap, "a second job after the handler"), _FIRST)
+
     def _list_errors(self) -> Iterator[_Candidate]:
         own = _group(step for step in self._steps if step.position.place.is_commit and step.can_fail)
-        passes = chain(self._list_passes(self._statements, "statement"), self._list_passes(own, "commit"))
+        passes = [*self._list_passes(self._statements, "statement"), *self._list_passes(own, "commit")]
         for position, subject, name, rank in passes:
             yield _Candidate(PlannedFault(FaultKind.error, f"an error in {name}", position), rank, subject)
         if last := _find_last_write(self._steps):
             name = f"a lasting error in {self._describe(last.place, 'statement')}"
             yield _Candidate(PlannedFault(FaultKind.lasting_error, name, last), _ALWAYS)
+        for position, _, name, rank in passes:
+            if rank == _FIRST:
+                yield _Candidate(PlannedFault(FaultKind.lost_connection, f"disconnected at {name}", position), rank)
 
     def _list_kills(self) -> Iterator[_Candidate]:
         # The job's commit follows the handler, which has released its own locks by then.
@@ -120,9 +132,11 @@ class Faults:
 
 
 def _find_last_write(steps: Sequence[HandlerStep]) -> StepPosition | None:
-    """Return the last statement that writes, or else the last of any kind."""
+    """Return the application's last write, or else the harness's, or else the last statement of any kind."""
     statements = [step for step in steps if not step.position.place.is_commit]
-    return ([step for step in statements if step.writes] or statements)[-1].position if statements else None
+    writes = [step for step in statements if step.writes]
+    candidates = [step for step in writes if step.is_application_write] or writes or statements
+    return candidates[-1].position if candidates else None
 
 
 def _group(steps: Iterable[HandlerStep]) -> dict[StepPlace, list[StepPosition]]:
@@ -147,10 +161,6 @@ def _name_places(places: set[StepPlace]) -> dict[tuple[SourceLine, ...], str]:
     for line, stacks in by_line.items():
         shared = next((depth for depth, lines in enumerate(zip(*stacks, strict=False)) if len(set(lines)) > 1), None)
         for stack in stacks:
-            caller = "" if shared is None else f" from {_format(stack[shared])}"
-            names[stack] = _format(line) + caller
+            caller = "" if shared is None else f" from {stack[shared]}"
+            names[stack] = f"{line}{caller}"
     return names
-
-
-def _format(line: SourceLine) -> str:
-    return f"{PurePath(line.file).name}:{line.number}"

@@ -1,5 +1,6 @@
 """Recognise the calls of the handler under test in a pool process, and the commits that the harness makes for it."""
 
+import sys
 from collections.abc import Callable
 from functools import cache, partial, wraps
 from pathlib import Path
@@ -13,10 +14,11 @@ from harness.jobs.invocation import Invocation
 from harness.runtime import is_job
 from harness.testing.rehearsal.calls import RehearsedCall
 from harness.testing.rehearsal.journal import WorkerJournal
-from harness.testing.rehearsal.places import follow_handovers
+from harness.testing.rehearsal.places import find_definition, find_lines, follow_handovers
 from harness.testing.rehearsal.plans import FaultPlan
 from harness.testing.rehearsal.statements import watch_statements
 from harness.testing.rehearsal.wrapping import wrap
+from harness.transaction.guesses import Snapshot
 from harness.transaction.transaction import JobTransaction
 
 
@@ -47,7 +49,7 @@ class Handlers:
         if RehearsedCall.find() is not None or not plan.exists():  # a handler may call its own task as a function
             return handler()
         _watch_libraries()
-        return RehearsedCall(job_id, task.__module__.partition(".")[0], plan, self._journal).run(handler)
+        return RehearsedCall(job_id, task, plan, self._journal).run(handler)
 
     # Jobs
 
@@ -95,7 +97,23 @@ class Handlers:
         return build(task, *args, **options)
 
 
+def _defer_listener(initialize: Callable[..., None], snapshot: Snapshot, callback: Any, where: str = "") -> None:
+    """Note an `after_commit` listener of SQLAlchemy, of which the job takes a snapshot when it postpones it."""
+    if (call := RehearsedCall.find()) is not None and not where:  # Django's have one, and pass `_on_commit`
+        call.note_callback(find_definition(callback, call.package))
+    initialize(snapshot, callback, where)
+
+
+def _on_commit(register: Callable[..., None], /, *args: Any, **options: Any) -> None:
+    if (call := RehearsedCall.find()) is not None:
+        call.note_callback(find_lines(call.package))
+    register(*args, **options)
+
+
 @cache
 def _watch_libraries() -> None:
     watch_statements()
+    wrap(Snapshot, "__init__", _defer_listener)
+    if (django := sys.modules.get("django.db.backends.base.base")) is not None:
+        wrap(django.BaseDatabaseWrapper, "on_commit", _on_commit)
     follow_handovers(lambda: RehearsedCall.latest.package if RehearsedCall.latest else "")

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness.testing.rehearsal.steps import HandlerStep, TaskForm
+from harness.testing.rehearsal.steps import HandlerStep, SourceLine, TaskForm
 from harness.worker.runs import RunOutcome
 
 _LENGTH = struct.Struct("!I")
@@ -22,6 +22,8 @@ class Ready:
     is_prefork: bool
     #: Whether its broker is `harness://`, where a message is an inbox row.
     has_own_transport: bool
+    #: The tasks in its `beat_schedule`.
+    periodic: frozenset[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +106,21 @@ class Fired:
 
 
 @dataclass(frozen=True, slots=True)
+class Aborted:
+    """An injected error is about to abort the handler's transaction, or its savepoint."""
+
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class CallbackAdded:
+    """The callback at `line` is to run after a commit."""
+
+    id: str
+    line: SourceLine
+
+
+@dataclass(frozen=True, slots=True)
 class CallEnded:
     """A call of the handler has ended. `caught_error` means that it returned normally after an injected error."""
 
@@ -112,7 +129,8 @@ class CallEnded:
     caught_error: bool
 
 
-JobEvent = Published | Fetched | Requeued | Started | RunEnded | Settled | Called | Reached | Fired | CallEnded
+HandlerEvent = Called | Reached | Fired | Aborted | CallbackAdded | CallEnded
+JobEvent = Published | Fetched | Requeued | Started | RunEnded | Settled | HandlerEvent
 Event = Ready | Resized | JobEvent
 
 

@@ -104,7 +104,9 @@ class Messages:
         forms |= {task.name: TaskForm.tracked for task in tracked_tasks(harness)}
         is_prefork = isinstance(consumer.pool, TaskPool)
         self._usual_size = consumer.pool.num_processes
-        self._journal.add(Ready(frozenset(app.amqp.queues.consume_from), forms, is_prefork, is_postgresql(app.conf)))
+        queues = frozenset(app.amqp.queues.consume_from)
+        periodic = frozenset(entry.get("task") for entry in (app.conf.beat_schedule or {}).values())
+        self._journal.add(Ready(queues, forms, is_prefork, is_postgresql(app.conf), periodic))
 
     def _receive(self, handle: Callable[[Message], None], message: Message) -> None:
         headers = message.headers if isinstance(message.headers, dict) else {}

@@ -27,6 +27,15 @@ def find_lines(package: str) -> tuple[SourceLine, ...]:
     return (*(SourceLine(frame.f_code.co_filename, frame.f_lineno) for frame in own), *_AWAITING.get())
 
 
+def find_definition(function: Callable[..., Any], package: str) -> tuple[SourceLine, ...]:
+    """Return the line that defines a function, if that is the application's."""
+    function = inspect.unwrap(function)
+    code = getattr(function, "__code__", None)
+    if code is None or not _is_own(code.co_filename, function.__module__, package):
+        return ()
+    return (SourceLine(code.co_filename, code.co_firstlineno),)
+
+
 def follow_handovers(get_package: Callable[[], str]) -> None:
     """Let `find_lines` see through the `await` of Django's async ORM and of SQLAlchemy's `begin()`."""
     for module, owner, method in _HANDOVERS:

@@ -16,7 +16,7 @@ class Flag(StrEnum):
 
     #: The fault has struck.
     fired = "fired"
-    #: The lasting error is over, or the run that waits for its duplicate may continue.
+    #: The lasting error is over, or the run that waits for another may continue.
     released = "released"
     #: The test has given up on the job, which must now fail for good.
     abandoned = "abandoned"

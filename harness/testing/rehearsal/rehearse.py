@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Self
 
 from celery.canvas import Signature
@@ -21,7 +22,7 @@ from harness.testing.rehearsal.stage import Stage
 from harness.testing.rehearsal.steps import FaultKind, PlannedFault, TaskForm
 from harness.testing.rehearsal.terminal import show_progress
 
-#: A tracked task's duplicate may take this many times as long as an undisturbed run, and at least these seconds.
+#: A run that overtakes another may take this many times as long as an undisturbed one, and at least these seconds.
 _OVERLAP_FACTOR = 3
 _LEAST_OVERLAP = 2.0
 #: The two duplicates, the lasting error and the kill after the handler are always tried.
@@ -37,9 +38,12 @@ class Script:
     accept: Sequence[Any]
     only: Sequence[str]
     max_faults: int
+    overlap: bool | None
 
     @classmethod
-    def build(cls, prepare: Any, observe: Any, accept: Any, only: str | Iterable[str], max_faults: int) -> Self:
+    def build(
+        cls, prepare: Any, observe: Any, accept: Any, only: str | Iterable[str], max_faults: int, overlap: bool | None
+    ) -> Self:
         """Check the arguments. Raises RehearsalError."""
         if not callable(prepare) or isinstance(prepare, Signature) or not callable(observe):
             raise RehearsalError(
@@ -50,7 +54,9 @@ class Script:
             raise RehearsalError(f"accept must be a list of values: accept=[{format_value(accept)}].")
         if not isinstance(max_faults, int) or max_faults < _FEWEST_FAULTS:
             raise RehearsalError(f"max_faults must be at least {_FEWEST_FAULTS}, got {max_faults!r}. Or use only=.")
-        return cls(prepare, observe, [*accept], read_strings(only), max_faults)
+        if overlap is not None and not isinstance(overlap, bool):
+            raise RehearsalError(f"overlap must be True, False or None, got {format_value(overlap)}.")
+        return cls(prepare, observe, [*accept], read_strings(only), max_faults, overlap)
 
 
 class Rehearser:
@@ -139,7 +145,8 @@ class Rehearser:
             )
         # The first run also fills caches, so only a step that both have taken is sure to recur.
         recurring = {step.position for step in first.steps} & {step.position for step in second.steps}
-        faults = Faults([step for step in second.steps if step.position in recurring], second.form)
+        steps = [step for step in second.steps if step.position in recurring]
+        faults = Faults(steps, second.form, overlap=self._may_overlap(second))
         if self._script.only:
             return [self._find(faults, name) for name in self._script.only], ["every fault that only= does not name"]
         chosen, left_out = faults.choose(self._script.max_faults)
@@ -156,6 +163,23 @@ class Rehearser:
             {f"waiting for {each.task}: {each.excuse or 'it is not ready'}" for each in second.postponed}
         )
         return chosen, left_out
+
+    def _may_overlap(self, run: RehearsedRun) -> bool:
+        if self._script.overlap is not None:
+            return self._script.overlap
+        return self._task in self._stage.backlog.worker.periodic or not run.has_arguments
+
+    @cached_property
+    def _value_of_two_runs(self) -> Any:
+        """The value that one signature leaves if it is sent again after its first job has ended."""
+        run = self._prepare(None)
+        run.perform_twice()
+        if run.ends - {End.done, End.failed}:
+            raise RehearsalError(
+                f"{self._task} cannot run twice in a row: the first job {run.ending}. If it is never sent twice with "
+                "the same arguments, pass overlap=False."
+            )
+        return run.value
 
     def _run_undisturbed(self) -> RehearsedRun:
         run = self._prepare(None)
@@ -195,11 +219,15 @@ class Rehearser:
     def _try(self, fault: PlannedFault) -> Trial:
         run = self._prepare(fault)
         run.perform(self._overlap)
-        verdict = self._judge(run)
+        is_two_runs = run.second is not None and bool(run.second.history.count(Called))  # unique= may skip the second
+        expected = self._value_of_two_runs if is_two_runs else self._expected.value
+        verdict = self._judge(run, expected)
         remedy = {Verdict.not_fired: remedies.NOT_FIRED, Verdict.stuck: remedies.STUCK}.get(verdict, "")
-        if verdict is Verdict.wrong:
-            remedy = remedies.suggest(fault.kind, run.form, run.history, self._expected.steps)
         ending = run.ending
+        if verdict is Verdict.wrong:
+            remedy = remedies.suggest(fault.kind, run, self._expected)
+            if expected != self._expected.value:
+                ending += f". Two runs in a row leave {format_value(expected)}"
         if verdict is not Verdict.right and (waiting := self._list_new_work(run)):
             ending += f". It has sent {waiting[0].task}, which still waits: {waiting[0].excuse or 'it is not ready'}"
         return Trial(
@@ -214,14 +242,14 @@ class Rehearser:
             job_id=run.job_id,
         )
 
-    def _judge(self, run: RehearsedRun) -> Verdict:
+    def _judge(self, run: RehearsedRun, expected: Any) -> Verdict:
         if not run.has_fired:
             return Verdict.not_fired
-        if run.end is End.stuck:
+        if End.stuck in run.ends:
             return Verdict.stuck
-        if run.end in (End.outcome_unknown, End.not_ready):
+        if run.ends & {End.outcome_unknown, End.not_ready}:
             return Verdict.not_verified
-        if not isinstance(run.value, Raised) and run.value in (self._expected.value, *self._script.accept):
+        if not isinstance(run.value, Raised) and run.value in (expected, *self._script.accept):
             return Verdict.right
         is_not_ready = run.end is End.done and any(not each.excuse for each in self._list_new_work(run))
         return Verdict.not_verified if is_not_ready else Verdict.wrong

@@ -1,10 +1,11 @@
-"""Suggest the remedy for a fault that a job has not survived, from what its handler did afterwards."""
+"""Suggest the remedy for a fault that a job has not survived, if the recorded steps of its handler point to one."""
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
-from itertools import dropwhile, takewhile
+from itertools import dropwhile
 
-from harness.testing.rehearsal.backlog import History
-from harness.testing.rehearsal.journal import Called, CallEnded, Fired, JobEvent, Reached
+from harness.testing.rehearsal.journal import Aborted, CallbackAdded, Called, CallEnded, Fired, JobEvent, Reached
+from harness.testing.rehearsal.runs import End, RehearsedRun
 from harness.testing.rehearsal.steps import FaultKind, HandlerStep, StepPlace, TaskForm
 
 NOT_FIRED = (
@@ -27,60 +28,113 @@ _HOOKS = (
     "The handler ran once, but hooks and signals such as before_start and on_success also run for a duplicate. Make "
     "them idempotent, or move the write into the handler."
 )
+_OVERLAP = (
+    "Two jobs of this task ran at the same time, and left another result than two in a row. Keep them apart with "
+    "lock= on the job, or lock the rows as you read them: with_for_update() in SQLAlchemy, select_for_update() in "
+    "Django."
+)
 _AFTER_COMMIT = (
-    "The job was already done, so it did not run again, and the work that follows its commit was lost. That is an "
-    "on_commit callback, a hook, or the code after job.commit(). Send that work as a job with harness.enqueue(), "
-    "before the commit."
+    "The job was already done, so it did not run again, and {work} was lost. Send that work as a job with "
+    "harness.enqueue(), before the commit."
+)
+_CALLBACK_NOT_REPEATED = (
+    "Only the interrupted run got to {callbacks}. Send that work as a job with harness.enqueue(), before the commit."
 )
 _NOT_RUN_AGAIN = (
     "The task ended without a retry or a dead letter, so nothing finished its work. Let the error propagate, or make "
     "the task a job."
 )
-_SURVIVED_ROLLBACK = (
-    "The next run took another path, because something outside the transaction survived the rollback, such as a cache "
-    "flag, a deleted file or a lock. Keep a flag in a row, and replace a lock with lock=. Delete a file in a second "
-    "job, which this one sends with harness.enqueue(). After job.checkpoint(), resume from job.state."
+_SKIPPED_WITHOUT_COMMIT = (
+    "The next run did not get to {write}, although nothing had been committed. So its path depends on something that "
+    "a rollback does not undo. Keep a flag in a row, and replace a lock with lock=. Delete a file in a second job, "
+    "which this one sends."
 )
-_REPEATED_EFFECT = (
-    "The next run repeated something that a rollback does not undo, such as a call, a file, a .delay() or a write on "
-    'another connection. Send tasks with harness.enqueue(), and give calls an idempotency key or effects="external". '
-    "After job.checkpoint(), skip what is committed."
+_SKIPPED_AFTER_COMMIT = (
+    "The interrupted run had committed a part of its work, and the next run did not get to {write}. If the task only "
+    "writes to the database, make it a job in one transaction. Otherwise return early only for the final status, "
+    "and commit each once() fence together with its writes: flush in helpers, and roll back first in an except block."
 )
-_SKIPPED = (
-    "The next run skipped work because of what the interrupted run had left: a committed status, a lock, or a once() "
-    "fence that a helper or an except block had committed without its writes. If the task only writes to the database, "
-    "make it a job in one transaction. Otherwise return early only for the final status, replace the lock with lock=, "
-    "and commit each fence together with its writes: flush in helpers, and roll back first in an except block."
-)
+_SKIPPED_AFTER_CHECKPOINT = "The run after the checkpoint did not get to {write}. Resume from job.state."
 _REPEATED_COMMIT = (
-    "The next run repeated what the interrupted run had committed. If the task only writes to the database, make it a "
-    "job in one transaction. Otherwise guard each write with once(), in the transaction that makes it."
+    "The next run repeated {write}, which the interrupted run had committed. If the task only writes to the database, "
+    "make it a job in one transaction. Otherwise guard each write with once(), in the transaction that makes it."
+)
+_REPEATED_CHECKPOINT = "The next run repeated {write}, which a checkpoint had committed. Resume from job.state."
+_REPEATED_EFFECT = (
+    "The handler ran again, and no write was seen to be lost or committed twice. So look for an effect that a rollback "
+    'does not undo. Give a call to another service an idempotency key, or declare effects="external".'
 )
 
 
-def suggest(kind: FaultKind, form: TaskForm, history: History, undisturbed: Sequence[HandlerStep]) -> str:
-    """Return the likely remedy for a wrong value. `undisturbed` are the steps of a run without a fault."""
+def suggest(kind: FaultKind, run: RehearsedRun, undisturbed: RehearsedRun) -> str:
+    """Return the likely remedy for a wrong value, or an empty string."""
+    history = run.history
+    if kind is FaultKind.overlap:
+        return _OVERLAP if run.second is not None and run.second.history.count(Called) else ""
     if kind in (FaultKind.duplicate_after, FaultKind.duplicate_during):
-        return _NOT_DEDUPLICATED if form is TaskForm.tracked else _HOOKS
-    after = [*dropwhile(lambda event: not isinstance(event, Fired), history.events)]
-    reruns = [*dropwhile(lambda event: not isinstance(event, Called), after)]
-    if not reruns:
-        if any(event.caught_error for event in history.select(CallEnded)):
-            return _CAUGHT
-        return _NOT_RUN_AGAIN if form is TaskForm.tracked else _AFTER_COMMIT
-    if _has_remaining_writes(history.events, reruns, undisturbed):
-        return _REPEATED_EFFECT if form is TaskForm.one_transaction else _REPEATED_COMMIT
-    return _SURVIVED_ROLLBACK if form is TaskForm.one_transaction else _SKIPPED
+        if history.count(Called) == 1:
+            return _HOOKS
+        return _NOT_DEDUPLICATED if run.form is TaskForm.tracked else ""
+    if run.end is End.done and any(event.caught_error for event in history.select(CallEnded)[-1:]):
+        return _CAUGHT
+    after = dropwhile(lambda event: not isinstance(event, Fired), history.events)
+    if reruns := [*dropwhile(lambda event: not isinstance(event, Called), after)]:
+        return _explain_rerun(run, reruns, undisturbed) if run.end is End.done else ""
+    if run.form is TaskForm.tracked:
+        return _NOT_RUN_AGAIN
+    if run.end is not End.done or kind is not FaultKind.kill_after_commit:
+        return ""
+    return _AFTER_COMMIT.format(work=_describe_callbacks(history.events) or "the work that follows its commit")
 
 
-def _has_remaining_writes(
-    events: Sequence[JobEvent], reruns: Sequence[JobEvent], undisturbed: Sequence[HandlerStep]
-) -> bool:
-    """Return whether the reruns got to the last write of an undisturbed run, and to each that the fault had cut off."""
-    writes = [step.position.place for step in undisturbed if step.writes]
-    before = _list_places(takewhile(lambda event: not isinstance(event, Fired), events))
-    return {*writes[-1:], *(place for place in writes if place not in before)} <= _list_places(reruns)
+def _explain_rerun(run: RehearsedRun, reruns: Sequence[JobEvent], undisturbed: RehearsedRun) -> str:
+    """Compare the writes of a job that ran more than once with those of an undisturbed run."""
+    has_checkpoints = run.form is TaskForm.one_transaction
+    usual = Counter(
+        step.position.place for step in _list_steps(undisturbed.history.events) if step.is_application_write
+    )
+    committed = Counter(step.position.place for step in _list_committed(run.history.events))
+    if repeated := [place for place in usual if committed[place] > usual[place]]:
+        return (_REPEATED_CHECKPOINT if has_checkpoints else _REPEATED_COMMIT).format(write=_describe(repeated[0]))
+    earlier = _list_committed(run.history.events[: -len(reruns)])
+    reached = Counter(step.position.place for step in [*earlier, *_list_steps(reruns)] if step.writes)
+    if not (skipped := [place for place in usual if reached[place] < usual[place]]):
+        if (callbacks := _describe_callbacks(run.history.events)) and not _describe_callbacks(reruns):
+            return _CALLBACK_NOT_REPEATED.format(callbacks=callbacks)
+        return _REPEATED_EFFECT
+    if not _has_committed(run.history.events[: -len(reruns)]):
+        return _SKIPPED_WITHOUT_COMMIT.format(write=_describe(skipped[0]))
+    return (_SKIPPED_AFTER_CHECKPOINT if has_checkpoints else _SKIPPED_AFTER_COMMIT).format(write=_describe(skipped[0]))
 
 
-def _list_places(events: Iterable[JobEvent]) -> set[StepPlace]:
-    return {event.step.position.place for event in events if isinstance(event, Reached)}
+def _list_steps(events: Iterable[JobEvent]) -> list[HandlerStep]:
+    return [event.step for event in events if isinstance(event, Reached)]
+
+
+def _has_committed(events: Iterable[JobEvent]) -> bool:
+    return any(step.commits for step in _list_steps(events))
+
+
+def _list_committed(events: Iterable[JobEvent]) -> list[HandlerStep]:
+    """Return the writes that a commit has followed in the same call, without an injected error between them."""
+    committed: list[HandlerStep] = []
+    pending: list[HandlerStep] = []
+    for event in events:
+        if isinstance(event, Called | Aborted):
+            pending.clear()
+        elif isinstance(event, Reached):
+            if event.step.writes:
+                pending.append(event.step)
+            if event.step.commits:
+                committed += pending
+                pending.clear()
+    return committed
+
+
+def _describe_callbacks(events: Iterable[JobEvent]) -> str:
+    lines = dict.fromkeys(str(event.line) for event in events if isinstance(event, CallbackAdded))
+    return f"the callback at {' or '.join(lines)}" if lines else ""
+
+
+def _describe(place: StepPlace) -> str:
+    return f"the write at {place.lines[0]}" if place.lines else "one of its writes"

@@ -43,7 +43,7 @@ class Trial:
         value_before_replay: What it gave before the job's dead letter was replayed. Without a replay, this is `value`.
         was_replayed: Whether the job left a dead letter, and that was replayed.
         ending: How the job ended, in words.
-        remedy: The likely remedy, if the verdict is `wrong`, `stuck` or `not_fired`.
+        remedy: The likely remedy, if the verdict is `wrong`, `stuck` or `not_fired`, and the run's facts point to one.
         job_id: The ID under which the job ran, to search the worker's log for.
     """
 
@@ -121,10 +121,14 @@ class Rehearsal(Sequence[Trial]):
     def _summarize(self) -> str:
         total = pluralize(len(self), "fault")
         expected = format_value(self.expected)
-        if not self.failed:
+        survived = len(self._select(Verdict.right))
+        if self.not_verified and not self.failed:
             return (
-                f"{self.task} survived {len(self._select(Verdict.right))} of {total}. Its result should be {expected}."
+                f"{self.task} was NOT VERIFIED under {len(self.not_verified)} of {total}, and survived {survived}. "
+                f"Its result should be {expected}."
             )
+        if not self.failed:
+            return f"{self.task} survived {survived} of {total}. Its result should be {expected}."
         effect = "stalled or changed" if self._select(Verdict.stuck) else "changed"
         return f"{len(self.failed)} of {total} {effect} the result of {self.task}, which should be {expected}:"
 
@@ -164,7 +168,8 @@ def _tabulate(trials: Sequence[Trial]) -> Iterable[str]:
 def _list_remedies(trials: Sequence[Trial]) -> Iterable[str]:
     faults = defaultdict(list)
     for trial in trials:
-        faults[trial.remedy].append(trial.fault)
+        if trial.remedy:
+            faults[trial.remedy].append(trial.fault)
     for remedy, [first, *others] in faults.items():
         yield f"Likely remedy for {first!r}{f' and {len(others)} more' if others else ''}:"
         yield fill(remedy, 110, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)

@@ -2,8 +2,8 @@
 
 import os
 import signal
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -13,8 +13,10 @@ from sqlalchemy import text
 
 from harness.core.errors import Refused
 from harness.core.failure import Reason
+from harness.core.ids import uuid7
 from harness.core.message import job_key
 from harness.core.outcome import Events
+from harness.core.reasons import AFTER_COMMIT
 from harness.ops.letters.replay import discard, replay
 from harness.store.dead_letters import DeadLetter
 from harness.testing.assertions import JobRows, job_rows
@@ -33,6 +35,8 @@ MOST_LASTING_CALLS = 15
 #: Seconds for which the first run stays put after a job's duplicate has started, which only waits for the fence.
 _JOB_OVERLAP = 0.3
 _ACTOR = "rehearsal"
+_NEED_TWO_PROCESSES = (FaultKind.duplicate_during, FaultKind.overlap)
+_KILLS_AFTER_A_COMMIT = (FaultKind.kill_after_commit, FaultKind.kill_after_handler)
 _ANY_BLOCKED = text(
     "SELECT EXISTS (SELECT FROM pg_stat_activity "
     "WHERE datname = current_database() AND cardinality(pg_blocking_pids(pid)) > 0)"
@@ -80,6 +84,7 @@ class RehearsedRun:
         ending: The same in words.
         value: The result of `observe` in that state.
         postponed: The work that the job has sent, and that had not ended by then.
+        second: The second job of the same signature, if one was sent.
     """
 
     end: End
@@ -94,6 +99,7 @@ class RehearsedRun:
         self._observe = observe
         self._kind = fault.kind if fault else None
         self.task: str = signature.task
+        self.has_arguments = bool(signature.args or signature.kwargs)
         self.form = stage.backlog.worker.forms[self.task]
         self.job_id = choose_id(signature)
         self._key = job_key(self.job_id, b"")
@@ -110,6 +116,8 @@ class RehearsedRun:
         self._was_cut_short = False
         self._letter: DeadLetter | None = None
         self._state = ""
+        self._has_after_commit_letter = False
+        self.second: RehearsedRun | None = None
 
     def observe(self) -> Any:
         try:
@@ -118,18 +126,47 @@ class RehearsedRun:
             return Raised(error)
 
     def perform(self, overlap: float = 0.0) -> None:
-        """Run the job to its end. A tracked task's duplicate gets `overlap` seconds to overtake the first run."""
-        try:
-            if self._kind is FaultKind.duplicate_during:
+        """Run the job to its end. A second job or a tracked duplicate gets `overlap` seconds to overtake it."""
+        with self._running():
+            if self._kind in _NEED_TWO_PROCESSES:
                 self._stage.set_spare_process(True)
             self._stage.sender.send(self._signature, self.job_id)
             self._see_fault_through(overlap)
+
+    def perform_twice(self) -> None:
+        """Run the job to its end, and then its signature under a second ID."""
+        with self._running():
+            self._stage.sender.send(self._signature, self.job_id)
+            self._settle(may_replay=False)
+            self._send_second()
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        """See the jobs that the block has sent to their end."""
+        try:
+            yield
             self._finish()
-            self.ending = self._describe_ending()
         finally:
-            self._plan.set(Flag.released)
-            self._plan.set(Flag.abandoned)
-        self._clean_up()
+            for run in self._list_runs():
+                run._plan.set(Flag.released)
+                run._plan.set(Flag.abandoned)
+        for run in self._list_runs():
+            run._clean_up(keeps_letters=self._is_undisturbed)
+        if self._kind in _NEED_TWO_PROCESSES:
+            self._stage.set_spare_process(False)
+        self._stage.backlog.forget()
+
+    @property
+    def _is_undisturbed(self) -> bool:
+        return self._kind is None and self.second is None
+
+    @property
+    def ends(self) -> set[End]:
+        """The states in which the job and any second job were left."""
+        return {run.end for run in self._list_runs()}
+
+    def _list_runs(self) -> list["RehearsedRun"]:
+        return [self] if self.second is None else [self, self.second]
 
     @property
     def steps(self) -> list[HandlerStep]:
@@ -146,15 +183,16 @@ class RehearsedRun:
         if self._kind is FaultKind.duplicate_after and stage.wait(self._has_ended) and stage.wait(stage.is_quiet):
             stage.sender.send_again(self._signature, self.job_id)
             self.has_fired = True
-        elif self._kind is FaultKind.duplicate_during:
+        elif self._kind in _NEED_TWO_PROCESSES:
             stage.wait(lambda: self.history.count(Fired) or self._has_ended())
-            self.has_fired = bool(self.history.count(Fired)) and self._overlap(overlap)
+            overtake = self._overtake_with_second if self._kind is FaultKind.overlap else self._overtake_with_duplicate
+            self.has_fired = bool(self.history.count(Fired)) and overtake(overlap)
         elif self._kind is FaultKind.lasting_error:
             stage.wait(lambda: self._has_ended() or self.history.count(Called) > MOST_LASTING_CALLS)
             self._was_cut_short = not self._has_ended()
         self._plan.set(Flag.released)
 
-    def _overlap(self, seconds: float) -> bool:
+    def _overtake_with_duplicate(self, seconds: float) -> bool:
         """Send the duplicate while the first run waits, and let it get as far as it can. Return whether it did."""
         stage = self._stage
         history = self.history
@@ -178,6 +216,30 @@ class RehearsedRun:
         stage.wait(lambda: has_ended() or self._is_any_statement_blocked(), seconds)
         return True
 
+    def _overtake_with_second(self, seconds: float) -> bool:
+        """Send a second job while the first waits, and let it get as far as it can. Return whether it did."""
+        stage = self._stage
+        second = self._send_second()
+        history = second.history
+
+        def has_stopped() -> bool:
+            return bool(history.count(Settled)) or self._is_any_statement_blocked()
+
+        if not stage.wait(lambda: history.count(Fetched), max(seconds, PATIENCE)):
+            rows = second._read_rows()
+            if rows is not None and not history.count(Fetched):
+                return True  # the inbox holds it back, as for an ordering key or a limit
+        if not stage.wait(lambda: history.count(Called) or has_stopped() or second._has_ended()):
+            return False
+        stage.wait(has_stopped, seconds)
+        return True
+
+    def _send_second(self) -> "RehearsedRun":
+        signature = self._signature.clone().set(task_id=str(uuid7()))
+        self.second = RehearsedRun(self._stage, signature, self._observe, None)
+        self._stage.sender.send(signature, self.second.job_id)
+        return self.second
+
     def _is_any_statement_blocked(self) -> bool:
         with self._stage.database.begin() as session:
             return bool(session.scalar(_ANY_BLOCKED))
@@ -185,6 +247,8 @@ class RehearsedRun:
     # The end
 
     def _has_ended(self) -> bool:
+        if self._kind in _KILLS_AFTER_A_COMMIT:
+            self._stage.expire_callback_claims(self._key)
         unfinished = [each for each in self._stage.list_unfinished() if each.id == self._key]
         consumed = self._stage.backlog.worker.queues
         if others := {each.queue for each in unfinished if each.queue is not None} - consumed:
@@ -195,13 +259,21 @@ class RehearsedRun:
         return not unfinished or self._stage.is_not_ready(self._key)
 
     def _finish(self) -> None:
-        self._settle(may_replay=self._kind is not None)
+        runs = self._list_runs()
+        may_replay = not self._is_undisturbed
+        for run in runs:
+            run._settle(may_replay=may_replay)
         self.value = self.value_before_replay = self.observe()
-        if self._kind is not None and self.end is End.failed and self._replay():
-            self._settle(may_replay=False)
-            self.value = self.observe()
-        if self._kind not in (FaultKind.duplicate_after, FaultKind.duplicate_during):
+        for run in runs:
+            if may_replay and run.end is End.failed and run._replay():
+                run._settle(may_replay=False)
+                self.value = self.observe()
+        if self._kind not in (FaultKind.duplicate_after, *_NEED_TWO_PROCESSES):
             self.has_fired = bool(self.history.count(Fired))
+        self._has_after_commit_letter = self._find_open_letter(AFTER_COMMIT) is not None
+        self.ending = self._describe_ending()
+        if self.second is not None and self.second.end is not End.done:
+            self.ending += f". The second job {self.second._describe_ending()}"
 
     def _settle(self, *, may_replay: bool) -> None:
         """Wait for the job and for all that it has sent, and set `end`."""
@@ -225,10 +297,14 @@ class RehearsedRun:
         outcomes = [event.outcome for event in self.history.select(RunEnded)]
         return End.failed if outcomes[-1:] == [RunOutcome.failed] else End.done
 
-    def _read_rows(self) -> JobRows | None:
+    def _find_open_letter(self, suffix: str) -> DeadLetter | None:
+        rows = self._read_rows(suffix)
+        return rows.letter if rows and rows.letter and rows.letter.resolved_at is None else None
+
+    def _read_rows(self, suffix: str = "") -> JobRows | None:
         stage = self._stage
         with stage.database.begin() as session:
-            found = job_rows(session, stage.store.schema, stage.service, job_id=self._key)
+            found = job_rows(session, stage.store.schema, stage.service, job_id=job_key(self.job_id + suffix, b""))
         return next((rows for rows in found if (each := rows.row or rows.letter) and each.task == self.task), None)
 
     def _replay(self) -> bool:
@@ -249,20 +325,17 @@ class RehearsedRun:
                 self.was_replayed = True
         return self.was_replayed
 
-    def _clean_up(self) -> None:
+    def _clean_up(self, *, keeps_letters: bool) -> None:
         """End a job that still waits or hangs, and close its dead letter, so that neither holds up the next run."""
         stage = self._stage
         if self.end in (End.not_ready, End.stuck):
             self._kill_running_calls()
             stage.wait(lambda: all(each.id != self._key for each in stage.list_unfinished()), PATIENCE)
-        if self._kind is not None and (rows := self._read_rows()) and rows.letter and rows.letter.resolved_at is None:
+        if keeps_letters:
+            return
+        for letter in filter(None, map(self._find_open_letter, ("", AFTER_COMMIT))):
             with suppress(Refused):
-                discard(
-                    stage.database, stage.store, stage.service, rows.letter.id, _ACTOR, Events(), "The run is over."
-                )
-        if self._kind is FaultKind.duplicate_during:
-            stage.set_spare_process(False)
-        stage.backlog.forget()
+                discard(stage.database, stage.store, stage.service, letter.id, _ACTOR, Events(), "The run is over.")
 
     def _kill_running_calls(self) -> None:
         self._stage.backlog.refresh()
@@ -279,6 +352,8 @@ class RehearsedRun:
         error = format_text(errors[-1]) if errors else self._state
         lifted = ", once the error was lifted" if self._was_cut_short else ""
         match self.end:
+            case End.done if self._has_after_commit_letter:
+                return "ended as done, with a dead letter for the work after its commit"
             case End.done if self.was_replayed:
                 return "left a dead letter, and was done after its replay"
             case End.done:

@@ -2,14 +2,19 @@
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from sqlalchemy import func, select, update
+
 from harness.db.database import Database
+from harness.db.direct import DirectSql
+from harness.delivery.callback_claims import CALLBACKS_OF
+from harness.store.inbox import loads
 from harness.store.store import Store
 from harness.testing.rehearsal.backlog import Unfinished, WorkerBacklog
-from harness.testing.rehearsal.journal import WorkerJournal
+from harness.testing.rehearsal.journal import Fetched, Settled, WorkerJournal
 from harness.testing.rehearsal.plans import SPARE_PROCESS
 from harness.testing.rehearsal.report import RehearsalError
 from harness.testing.rehearsal.sending import SignatureSender
@@ -60,6 +65,23 @@ class Stage:
         since = self.backlog.get_history(job_id).not_ready_since
         return since is not None and time.monotonic() - since > PATIENCE
 
+    def expire_callback_claims(self, job_id: str) -> None:
+        """End the leases that a killed process has held for a job's callbacks, without waiting for their expiry."""
+        inbox = self.store.tables.inbox
+        holders = self.store.holders
+        history = self.backlog.get_history(job_id)
+        query = select(inbox.c.id, inbox.c.generation, inbox.c.headers).where(inbox.c.service == self.service)
+        with self.database.begin() as session:
+            claims = [row for row in session.execute(query) if _is_callback_claim(row.headers, job_id)]
+            self.backlog.refresh()
+            if history.count(Fetched) > history.count(Settled):  # a process may still be running the callbacks
+                return
+            for claim in claims:
+                if holders.is_alive(session, claim.generation):
+                    holders.release(DirectSql.of(session), claim.generation)
+                    due = update(inbox).values(available_at=func.now(), leased_until=None)
+                    session.execute(due.where(inbox.c.id == claim.id))
+
     def set_spare_process(self, is_wanted: bool) -> None:
         if is_wanted:
             (self.folder / SPARE_PROCESS).touch()
@@ -69,6 +91,12 @@ class Stage:
             raise RehearsalError(
                 "The worker's pool did not change its size. Let its other tasks end before a rehearsal."
             )
+
+
+def _is_callback_claim(headers: bytes, job_id: str) -> bool:
+    with suppress(Exception):  # another test may have left an unreadable row
+        return bool(loads(bytes(headers)).get(CALLBACKS_OF) == job_id)
+    return False
 
 
 @contextmanager

@@ -166,7 +166,7 @@ def _commit(commit: Callable[..., None], dialect: Dialect, pooled: Any) -> None:
     if call is None or not _is_independent(dialect, raw):
         commit(dialect, pooled)
         return
-    with call.committing(partial(_fail_commit, raw)):
+    with call.committing(raw, partial(_fail_commit, raw)):
         commit(dialect, pooled)
 
 
@@ -192,30 +192,36 @@ def _watch_asyncpg() -> None:
 class _DjangoStatement:
     send: Callable[[], Any]
     wrapper: Any
+    sql: str
     is_many: bool
+
+    @property
+    def raw(self) -> Any:
+        return self.wrapper.cursor.connection
 
     def fail(self) -> NoReturn:
         self.wrapper.db.validate_no_broken_transaction()
         with self.wrapper.db.wrap_database_errors:
-            _raise_error(self.wrapper.cursor.connection)
+            _raise_error(self.raw)
 
     def get_tag(self) -> str:
         return _MANY if self.is_many else self.wrapper.cursor.statusmessage or ""
 
     def has_ended_transaction(self) -> bool:
-        return get_status(self.wrapper.cursor.connection) == TxStatus.IDLE
+        return get_status(self.raw) == TxStatus.IDLE
 
 
 def _execute_django(is_many: bool, execute: Callable[..., Any], wrapper: Any, /, *args: Any) -> Any:
     call = RehearsedCall.find()
     if call is None or wrapper.db.vendor != "postgresql":
         return execute(wrapper, *args)
-    return call.send(_DjangoStatement(partial(execute, wrapper, *args), wrapper, is_many))
+    return call.send(_DjangoStatement(partial(execute, wrapper, *args), wrapper, str(args[0]), is_many))
 
 
 def _commit_django(commit: Callable[[Any], Any], connection: Any) -> Any:
     call = RehearsedCall.find()
     if call is None or connection.vendor != "postgresql" or connection.connection is None:
         return commit(connection)
-    with connection.wrap_database_errors, call.committing(partial(_fail_commit, connection.connection)):
+    raw = connection.connection
+    with connection.wrap_database_errors, call.committing(raw, partial(_fail_commit, raw)):
         return commit(connection)

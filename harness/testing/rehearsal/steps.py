@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import PurePath
 from typing import NamedTuple
 
 
@@ -19,6 +20,9 @@ class SourceLine(NamedTuple):
 
     file: str
     number: int
+
+    def __str__(self) -> str:
+        return f"{PurePath(self.file).name}:{self.number}"
 
 
 class StepPlace(NamedTuple):
@@ -41,12 +45,18 @@ class HandlerStep(NamedTuple):
     Attributes:
         commits: Whether it is a commit, or a write in autocommit mode.
         can_fail: False for the commits that the harness makes, whose errors are not the handler's to deal with.
+        is_internal: Whether the statement is on one of the harness's tables, as for `.delay()` or `once()`.
     """
 
     position: StepPosition
     writes: bool
     commits: bool
     can_fail: bool = True
+    is_internal: bool = False
+
+    @property
+    def is_application_write(self) -> bool:
+        return self.writes and not self.is_internal
 
 
 class FaultKind(StrEnum):
@@ -56,10 +66,14 @@ class FaultKind(StrEnum):
     """The message is delivered again after the first run."""
     duplicate_during = "duplicate_during"
     """The message is delivered to a second pool process while the first is about to commit."""
+    overlap = "overlap"
+    """The same signature runs under a second ID, while the first job is about to write or commit."""
     error = "error"
     """PostgreSQL raises an error in place of one statement, or of one of the task's own commits."""
     lasting_error = "lasting_error"
-    """The last writing statement fails until the job is done or dead."""
+    """The application's last write fails until the job is done or dead."""
+    lost_connection = "lost_connection"
+    """The connection is cut just before one statement, or one of the task's own commits."""
     kill_in_handler = "kill_in_handler"
     """The pool process is killed at one of the handler's statements, in a job that is one transaction."""
     kill_before_commit = "kill_before_commit"

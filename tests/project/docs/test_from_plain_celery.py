@@ -12,24 +12,17 @@ from tests.rigs import forked
 from tests.rigs.servers import run_sql
 
 PAGE = DOCS / "howto" / "from-plain-celery.md"
-REHEARSE_THE_SWEEP = """
-from shop import pay_refunds
+REHEARSAL = PAGE.with_name("rehearsal.md")
+#: The job of the recipe that counts mails and calls.
+WELCOME = """
+from urllib.request import urlopen
+from django.conf import settings
+from django.core.mail import send_mail
 
-
-def test_refund_is_paid_once(harness_worker):
-    def prepare():
-        with SessionLocal.begin() as session:
-            session.execute(text("DELETE FROM refunds; DELETE FROM accounts"))
-            session.execute(text("INSERT INTO accounts VALUES (-1, 0)"))
-            session.execute(text("INSERT INTO refunds (account, points) VALUES (-1, 500)"))
-        return pay_refunds.s()
-
-    def observe():
-        with SessionLocal() as session:
-            return session.scalar(text("SELECT points FROM accounts WHERE id = -1"))
-
-    harness_worker.rehearse(prepare, observe)
-    assert observe() == 500
+@harness.job(effects="external", time_limit=30)
+def welcome(address):
+    send_mail("Welcome", "Hello", "shop@example.com", [address])
+    urlopen(f"{settings.CRM_URL}/contacts/{address}", b"").close()
 """
 #: The parts of the Django project that the guide does not show.
 DJANGO = {
@@ -75,6 +68,11 @@ def titled(title: str, language: str) -> list[Block]:
     return [block for block in blocks(PAGE) if (block.title, block.language) == (title, language)]
 
 
+def get_recipe(title: str) -> str:
+    [block] = [block for block in blocks(REHEARSAL) if block.title == title]
+    return block.text
+
+
 def test_documented_minimum_versions_match_the_package() -> None:
     """The README names the minimum versions that the package declares."""
     asked = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
@@ -86,7 +84,7 @@ def test_documented_minimum_versions_match_the_package() -> None:
 
 
 def test_way_to_a_first_rehearsed_job_takes_at_most_5000_words() -> None:
-    pages = [ROOT / "README.md", PAGE, PAGE.with_name("rehearsal.md")]
+    pages = [ROOT / "README.md", PAGE, REHEARSAL]
     assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 5000
 
 
@@ -108,15 +106,31 @@ def test_sqlalchemy_jobs_pass_their_rehearsals(environment, database, tmp_path) 
     (tmp_path / "shop.py").write_text(apply_diffs("shop.py"))
     save(*titled("pytest.ini", "ini"), tmp_path)
     [tests] = titled("test_shop.py", "python")
-    (tmp_path / "test_shop.py").write_text(tests.text + REHEARSE_THE_SWEEP)
+    (tmp_path / "test_shop.py").write_text(tests.text + get_recipe("test_refunds.py"))
     done = run_tests("test_shop.py", environment, tmp_path)
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
+def save_django_project(folder, additions) -> None:
+    (folder / "shop").mkdir()
+    for name, text in (DJANGO | {name: apply_diffs(name) for name in ("shop/celery.py", "shop/tasks.py")}).items():
+        (folder / name).write_text(text + "\n" + additions.get(name, ""))
+
+
+@pytest.mark.process
+def test_recipe_counts_mails_and_calls(environment, tmp_path) -> None:
+    save_django_project(tmp_path, {"shop/settings.py": get_recipe("shop/settings.py"), "shop/tasks.py": WELCOME})
+    (tmp_path / "pytest.ini").write_text("[pytest]\nharness_app = shop.celery:app\n")
+    (tmp_path / "test_welcome.py").write_text(get_recipe("test_welcome.py"))
+    environment |= {"DJANGO_SETTINGS_MODULE": "shop.settings", "CRM_URL": ""}
+    del environment["HARNESS_DATABASE_URL"]
+    done = run_tests("test_welcome.py", environment, tmp_path)
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
+    assert "shop.tasks.welcome was NOT VERIFIED under" in done.stdout
+
+
 @pytest.mark.process
 def test_django_job_passes_its_rehearsal(environment, tmp_path) -> None:
-    (tmp_path / "shop").mkdir()
-    for name, text in (DJANGO | {name: apply_diffs(name) for name in ("shop/celery.py", "shop/tasks.py")}).items():
-        (tmp_path / name).write_text(text)
+    save_django_project(tmp_path, {})
     done = forked.celery(["check.py"], environment | {"DJANGO_SETTINGS_MODULE": "shop.settings"}, tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -11,7 +11,7 @@ from tests.testing.rehearsal.projects import run_checks
 
 def test_default_job_is_rehearsed_and_summarised(tmp_path, database, redis_url):
     output = run_checks(tmp_path, database, redis_url, "check_forms.py", "-k", "default_job")
-    assert "shop.charge survived 10 of 10 faults. Its result should be 500." in output
+    assert "shop.charge survived 12 of 12 faults. Its result should be 500." in output
 
 
 @pytest.mark.parametrize(("driver", "broker"), [("psycopg2", None), ("psycopg", "harness://")], ids=["redis", "own"])
@@ -31,7 +31,7 @@ def test_spawned_pool_is_rehearsed(tmp_path, database, redis_url):
 
 
 def test_rehearsal_that_has_tried_nothing_is_an_error(tmp_path, database, redis_url):
-    assert "19 passed" in run_checks(tmp_path, database, redis_url, "check_errors.py")
+    assert "20 passed" in run_checks(tmp_path, database, redis_url, "check_errors.py")
 
 
 @pytest.mark.process

@@ -47,6 +47,8 @@ def test_swallowed_error_is_found(worker):
 def test_lost_on_commit_callback_is_found(worker):
     rehearsal = rehearse_faulty(worker, tasks.sends_on_commit)
     assert [trial.fault for trial in rehearsal.failed] == ["killed after the job's commit"]
+    line = tasks.sends_on_commit.__wrapped__.__code__.co_firstlineno + 2
+    assert f"the callback at tasks.py:{line} was lost" in rehearsal.failed[0].remedy
 
 
 def test_async_statements_have_their_lines(worker):

@@ -22,12 +22,13 @@ MISTAKES = {
     "an unknown fault": (CHARGE, get_balance, {"only": "killed"}, "Choose from:\n  a duplicate after"),
     "one accepted value": (CHARGE, get_balance, {"accept": "failed"}, r"accept=\['failed'\]"),
     "no faults": (CHARGE, get_balance, {"max_faults": 0}, "at least 4"),
+    "not a boolean": (CHARGE, get_balance, {"overlap": "no"}, "True, False or None"),
     "no time": (CHARGE, get_balance, {"seconds": 0}, "positive number"),
     "a fault is not reached": (
         prepare(shop.changes_its_path),
         get_balance,
         {},
-        "2 faults did not fire:\n  an error in",
+        "3 faults did not fire:\n  an error in",
     ),
     "nothing is verified": (prepare(shop.calls_a_bank), get_balance, {"only": "killed after the handler"}, "any fault"),
 }

@@ -54,7 +54,7 @@ def test_unknown_outcome_is_not_replayed(worker):
         ("not_verified", (1, 0), False),
         ("right", (1, 500), False),
     ]
-    assert "survived 1 of 3 faults" in str(rehearsal)
+    assert "was NOT VERIFIED under 2 of 3 faults, and survived 1." in str(rehearsal)
     assert "2 faults could not be verified" in str(rehearsal)
 
 
@@ -79,7 +79,8 @@ def test_send_after_the_commit_is_lost(worker):
 
 
 def test_swallowed_commit_fails_although_an_alert_still_waits(worker):
-    [trial] = rehearse_faulty(worker, shop.swallows_a_failed_commit).failed
+    trial, disconnected = rehearse_faulty(worker, shop.swallows_a_failed_commit).failed
+    assert disconnected.fault.startswith("disconnected at the commit at shop.py:")
     assert trial.fault.startswith("an error in the commit at shop.py:")
     assert trial.ending.endswith("which still waits: the worker does not consume its queue 'alerts'")
 
@@ -109,7 +110,7 @@ def test_long_loop_is_left_out(worker):
     rehearsal = worker.rehearse(lambda: shop.loops.s(create_account(), 10_000), get_balance, max_faults=4, seconds=120)
     assert len(rehearsal) == 4
     assert rehearsal.left_out[0].startswith("9,997 faults between the second and the last pass of the statement at")
-    assert re.fullmatch(r"8 more, such as 'an error in .*', because max_faults is 4", rehearsal.left_out[1])
+    assert re.fullmatch(r"10 more, such as 'an error in .*', because max_faults is 4", rehearsal.left_out[1])
 
 
 def test_fallback_can_be_accepted(worker):

@@ -4,30 +4,25 @@ import pytest
 import shop
 from accounts import get_balance, list_failures, prepare, rehearse_faulty
 
+ERROR, LASTING, CUT = ("error", 0), ("lasting_error", 0), ("lost_connection", 0)
 #: For each faulty job: the faults that change its balance, and words of their remedy.
 FINDINGS = {
     "unguarded": ([("kill_after_commit", 1000), ("kill_after_handler", 1000)], "guard each write with once()"),
-    "stale_lock": ([("kill_before_commit", 0)], "replace the lock with lock="),
+    "stale_lock": ([("kill_before_commit", 0)], "replace a lock with lock="),
     "locked_transaction": ([("kill_in_handler", 0)], "replace a lock with lock="),
     "helper_commits": (
-        [("error", 0)] * 2 + [("lasting_error", 0), ("kill_after_commit", 0), ("kill_before_commit", 0)],
+        [*[ERROR] * 2, LASTING, *[CUT] * 2, ("kill_after_commit", 0), ("kill_before_commit", 0)],
         "flush in helpers",
     ),
-    "except_commits": ([("error", 0), ("lasting_error", 0)], "roll back first in an except block"),
-    "swallows": ([("error", 0), ("lasting_error", 0)], "Raise it again"),
+    "except_commits": ([ERROR, LASTING], "roll back first in an except block"),
+    "swallows": ([ERROR, LASTING], "Raise it again"),
     "cache_flag": (
-        [
-            ("error", 0),
-            ("lasting_error", 0),
-            ("kill_in_handler", 0),
-            ("kill_before_commit", 0),
-            ("kill_after_handler", 0),
-        ],
+        [ERROR, LASTING, CUT, ("kill_in_handler", 0), ("kill_before_commit", 0), ("kill_after_handler", 0)],
         "Keep a flag in a row",
     ),
     "deletes_its_file": ([("kill_before_commit", 0), ("kill_after_handler", 0)], "Delete a file in a second job"),
     "returns_early": (
-        [("error", 0)] * 3 + [("lasting_error", 0), ("kill_after_commit", 0), ("kill_before_commit", 0)],
+        [*[ERROR] * 3, LASTING, *[CUT] * 3, ("kill_after_commit", 0), ("kill_before_commit", 0)],
         "return early only for the final status",
     ),
 }

@@ -15,6 +15,8 @@ def test_default_job_gets_every_fault(harness_worker):
         "an error in the job's final flush, pass 1",
         "an error in the job's final flush, pass 2",
         "a lasting error in the job's final flush",
+        f"disconnected at the statement at shop.py:{line}",
+        "disconnected at the job's final flush, pass 1",
         f"killed at the statement at shop.py:{line}",
         "killed before the job's commit",
         "killed after the job's commit",

@@ -3,17 +3,17 @@
 import os
 import tempfile
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import billiard
 from celery import Celery, Task
 from redis import Redis
-from sqlalchemy import ForeignKey, create_engine, make_url, select, text, update
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import ForeignKey, create_engine, event, make_url, select, text, update
+from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from harness import Harness, Job, JobTask, NotReady
+from harness import Harness, Job, JobTask, NotReady, Unique
 
 if "START_METHOD" in os.environ:
     billiard.set_start_method(os.environ["START_METHOD"], force=True)
@@ -23,6 +23,7 @@ SessionLocal = sessionmaker(engine)
 cache = Redis.from_url(os.environ["CACHE_URL"])
 app = Celery("shop", broker=os.environ["BROKER_URL"])
 app.conf.update(task_default_queue="shop", task_time_limit=300)
+app.conf.beat_schedule = {"interest": {"task": "shop.reads_then_writes", "schedule": 60, "args": [1, 500]}}
 harness = Harness(app, sessions=SessionLocal, track=["shop.tracked_*"])
 
 
@@ -423,7 +424,92 @@ def untracked(account, cents):
     unguarded.run(account, cents)
 
 
+# Two jobs that overlap
+
+
+def pay_pending(session):
+    for account in session.scalars(select(Account.id).where(Account.status == "due")).all():
+        credit(session, account, 500)
+        set_status(session, account, "paid")
+
+
+@harness.job
+def sweeps(session: Session) -> None:
+    pay_pending(session)
+
+
+@harness.job(lock="sweep")
+def sweeps_with_a_lock(session: Session) -> None:
+    pay_pending(session)
+
+
+@harness.job
+def reads_then_writes(session: Session, account: int, cents: int) -> None:
+    session.get_one(Account, account).balance += cents
+
+
+@harness.job
+def increments(session: Session, account: int, cents: int) -> None:
+    credit(session, account, cents)
+
+
+@harness.job(unique="{account}")
+def reads_then_writes_alone(session: Session, account: int, cents: int) -> None:
+    session.get_one(Account, account).balance += cents
+
+
+@harness.job(unique=Unique(while_running="skip"))
+def reads_then_writes_or_skips(session: Session, account: int, cents: int) -> None:
+    session.get_one(Account, account).balance += cents
+
+
+# Errors that only one fault shows
+
+
+@harness.job
+def gives_up_and_sends(session: Session, account: int, cents: int) -> None:
+    for _ in range(2):
+        with suppress(DBAPIError), session.begin_nested():
+            credit(session, account, cents)
+            break
+    delete_upload.delay(account)
+
+
+@harness.job(atomic=False)
+def swallows_an_outage(account: int, cents: int) -> None:
+    with suppress(OperationalError):
+        unguarded_corrected.run(account, cents)
+
+
+@harness.job(bind=True)
+def gives_up_after_a_retry(self, session: Session, account: int, cents: int) -> None:
+    try:
+        with session.begin_nested():
+            credit(session, account, cents)
+    except DBAPIError as error:
+        if not self.request.retries:
+            raise self.retry(exc=error) from error
+
+
 # Other jobs and services
+
+
+@harness.job(atomic=False)
+def calls_a_provider(account: int, cents: int) -> None:
+    cache.incr(f"calls:{account}")
+    unguarded_corrected.run(account, cents)
+
+
+@harness.job
+def calls_a_provider_and_sends(account: int, cents: int) -> None:
+    cache.incr(f"calls:{account}")
+    increments.delay(account, cents)
+
+
+@harness.job
+def calls_after_its_commit(session: Session, account: int, cents: int) -> None:
+    event.listen(session, "after_commit", lambda _: cache.incr(f"calls:{account}"))
+    credit(session, account, cents)
 
 
 @harness.job(effects="external", time_limit=30)
