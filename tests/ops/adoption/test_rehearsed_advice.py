@@ -86,4 +86,4 @@ def test_printed_step_passes_the_printed_rehearsal(stack, redis_url, database, t
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"{len(decorators)} passed" in done.stdout
-    assert "not verified" not in done.stdout
+    assert "NOT VERIFIED" not in done.stdout
