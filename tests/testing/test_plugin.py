@@ -12,7 +12,7 @@ from sqlalchemy import create_engine
 from harness import Harness
 from harness.core.errors import ConfigError
 from harness.testing.servers import Servers
-from tests.project.docs.pages import DOCS, NO_OTHER_PLUGINS, blocks, save
+from tests.project.docs.pages import DOCS, NO_OTHER_PLUGINS, ROOT, blocks, save
 from tests.rigs.servers import run_sql
 
 SHOP = """\
@@ -162,8 +162,8 @@ def test_failed_start_reports_its_timeout_and_no_migrations(tmp_path: Path) -> N
     (tmp_path / "pytest.ini").write_text(
         f"{INI}harness_app = shop:app\nharness_start_timeout = 1.5\nlog_level = INFO\n"
     )
-    out = run(tmp_path, "--tb=short")
-    assert "1.5 s" in out, out
+    out = run(tmp_path, "--tb=short", PYTHONPATH=str(ROOT))  # an editable install has only a copy of the plugin
+    assert "timed out after 1.5 s" in out, out
     assert "alembic" not in out
 
 
