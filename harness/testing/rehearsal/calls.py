@@ -164,7 +164,8 @@ class RehearsedCall:
             _die()
 
     def _record(self, step: HandlerStep) -> None:
-        self._journal.add(Reached(self.job_id, step))
+        if self._fault is None or step.writes or step.commits:  # a remedy needs no reads
+            self._journal.add(Reached(self.job_id, step))
 
     def _note_error(self) -> None:
         self._has_injected_error = True
