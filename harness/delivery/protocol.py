@@ -62,7 +62,8 @@ def take_ownership(
 
     If another delivery holds the fence, this raises `FenceContended` at once. With `is_patient`, or for an eager job,
     it waits for `fence_wait` seconds and then raises a plain lock timeout. A job that `is_running`, between two
-    checkpoints, waits in the same way, and keeps its turn although an earlier job has been replayed.
+    checkpoints, waits in the same way, and keeps its turn although an earlier job has been replayed. Its row is only
+    locked, so that the next checkpoint need not store the message again.
     """
     delivery = context.delivery
     remember = context.timeouts.remember
@@ -105,15 +106,17 @@ def _take_relayed(
     removes = request.state is FenceState.DONE and removes_row(facts)
     row = None
     turn = Turn.ours
-    if removes and not ordered and store.relayed_fence.is_available(sql):
+    if removes and not (ordered or is_running) and store.relayed_fence.is_available(sql):
         taken, row = store.relayed_fence.call(sql, request, generation)
     elif taken := store.fence.acquire(sql, request):
-        session = sql.get_session()
         # The row had its key's turn when it was sent, but may have lost the turn through a replay or an expired lease.
-        if ordered and (turn := store.order.try_lock_key(session, key, generation)) is Turn.ours:
+        if ordered and (turn := store.order.try_lock_key(sql.get_session(), key, generation)) is Turn.ours:
             failpoint("turn_taken", key.job_id)
-        with escaping(session):
-            row = (store.inbox.remove_delivered if removes else store.inbox.lock)(session, key, generation)
+        if is_running:
+            row = store.inbox.lock_running(sql, context.delivery.arrival, generation)
+        else:
+            with escaping(session := sql.get_session()):
+                row = (store.inbox.remove_delivered if removes else store.inbox.lock)(session, key, generation)
     if taken is None:
         return NotOwner()
     has_turn = turn is Turn.ours or (is_running and turn is Turn.behind)
