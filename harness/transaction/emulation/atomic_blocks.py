@@ -1,6 +1,6 @@
 """Let the handler's outermost `atomic()` blocks behave like the transactions that they would be in a plain task."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import copy_context
 from typing import Any
 
@@ -8,7 +8,7 @@ from harness.db.drivers import TxStatus, get_status
 from harness.db.statements import Traits
 from harness.transaction.emulation.local_settings import SettingsScope, SettingsSwitcher, find_changes
 from harness.transaction.emulation.session_state import TenantSettings
-from harness.transaction.guesses import Snapshot
+from harness.transaction.guesses import Compared, Recorded, Snapshot
 from harness.transaction.observer import JobObserver, find_caller
 from harness.transaction.transaction import JobTransaction
 
@@ -21,6 +21,7 @@ class DjangoObserver(JobObserver):
         self._in_block = is_in_block
         #: The callbacks of the handler's current outermost block.
         self._block_snapshots: list[Snapshot] = []
+        self._recorded: Recorded = {}
         self.tenant_settings = TenantSettings()
         self._settings = SettingsSwitcher(transaction.raw.run)
         self._scope = SettingsScope()
@@ -36,6 +37,7 @@ class DjangoObserver(JobObserver):
 
     def after_pause(self) -> None:
         super().after_pause()
+        self._recorded.clear()
         self._settings.switch(self._scope)
         self._settings = SettingsSwitcher(self.transaction.raw.run)
         self._scope = SettingsScope()
@@ -71,7 +73,7 @@ class DjangoObserver(JobObserver):
         self.note_commit()
         context = copy_context()
         while self._block_snapshots:
-            self._block_snapshots.pop().take(context)
+            self._block_snapshots.pop().take(context, self._recorded)
 
     def record_callback(self, callback: Callable[[], object]) -> Snapshot:
         """Return a stand-in for an `on_commit` callback, which restores the state that a plain task would see."""
@@ -79,16 +81,18 @@ class DjangoObserver(JobObserver):
         if self._is_in_block:
             self._block_snapshots.append(snapshot)
         else:
-            snapshot.take()
+            snapshot.take(recorded=self._recorded)
         return snapshot
 
-    def check_callback(self, snapshot: Snapshot) -> None:
+    def check_callbacks(self, snapshots: Iterable[Snapshot]) -> None:
         """Fail the job if the state of a callback that is going to run cannot be restored."""
-        self._snapshots.append(snapshot)  # a later job in a shared transaction may change more
-        if changed := snapshot.settle():
-            self.report(
-                f"registered an on_commit callback that uses {changed}, and changed it afterwards. In a "
-                "job the callback runs at the end, and would see the new contents. Pass it a copy, as in "
-                "partial(function, list(ids)), or pass atomic=False.",
-                where=snapshot.where,
-            )
+        compared: Compared = {}
+        for snapshot in snapshots:
+            self._snapshots.append(snapshot)  # a later job in a shared transaction may change more
+            if changed := snapshot.settle(compared):
+                self.report(
+                    f"registered an on_commit callback that uses {changed}, and changed it afterwards. In a "
+                    "job the callback runs at the end, and would see the new contents. Pass it a copy, as in "
+                    "partial(function, list(ids)), or pass atomic=False.",
+                    where=snapshot.where,
+                )

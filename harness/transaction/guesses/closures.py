@@ -10,12 +10,14 @@ update. So is the private state of a library's objects, such as a pool or a sock
 """
 
 import logging
+import threading
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import lru_cache, partial
-from itertools import islice
+from itertools import chain, islice, repeat
+from operator import is_
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -31,16 +33,22 @@ from harness.transaction.guesses.references import (
 
 #: Bounds on the work for each callback: the objects to visit, and the items of a collection to record.
 _MAX_OBJECTS = _MAX_ITEMS = 100
+#: The number of objects in one collection from which their recording is worth sharing between callbacks.
+_MANY = 8
+_CALLABLES = (FunctionType, MethodType, partial)
+_COLLECTIONS = (list, set, dict, tuple, deque)
+_MISSING = object()
+_NO_NAMES = frozenset[str]()
 #: A callback that uses one of these drains a buffer, which the handler is expected to change.
 _DRAINS = frozenset(("clear", "pop", "popleft", "popitem", "remove", "discard"))
 #: A callback that uses one of these writes the fields of a Django model back.
 _SAVES = frozenset(("save", "asave", "bulk_update", "abulk_update", "bulk_create", "abulk_create"))
 _LIBRARIES = ("celery.", "kombu.", "django.db.backends.", "sqlalchemy.", "harness.", "logging")
 _SCALARS = frozenset((str, int, float, bool, bytes, type(None), ModuleType))
-_MISSING = object()
 
 #: The name of an object, for messages, and the object.
 _Reference = tuple[str, Any]
+_Names = dict[str, set[str]]
 
 
 class _Change(NamedTuple):
@@ -52,82 +60,318 @@ class _Change(NamedTuple):
     new: object
 
 
+class _Differences(NamedTuple):
+    """What the handler has changed in a recording: what can be restored, and the names of what cannot."""
+
+    changes: list[_Change]
+    fields: list[str]
+    collections: list[str]
+
+
+class _Recording:
+    """The state of some of the objects that a callback leads to.
+
+    Attributes:
+        names: The names that the callback and its helpers use, by the instruction that uses them.
+        collections: The name, length and first items of each collection.
+        fields: The name, place, key and value of each field that the callback reads, and might save if restored.
+    """
+
+    __slots__ = ("_installed", "collections", "fields", "has_models", "names", "values")
+
+    def __init__(self, names: _Names, installed: Container[str]) -> None:
+        """`installed` are the installed packages whose code is read as the application's."""
+        self.names = {instruction: set(used) for instruction, used in names.items()}
+        self._installed = installed
+        self.values: list[tuple[Any, dict[Any, object]]] = []
+        self.collections: list[tuple[str, Any, int, list[Any]]] = []
+        self.fields: list[tuple[str, Any, str, object]] = []
+        self.has_models = False
+
+    def record_next(self, pending: deque[_Reference], visited: dict[int, object]) -> int:
+        """Record the first of the `pending` objects, and add those that it refers to. Return how many were appended."""
+        name, value = pending.popleft()
+        if id(value) in visited:
+            return 0
+        visited[id(value)] = value
+        appended = 0
+        for found in self._record(name, value):
+            kind = type(found[1])  # not isinstance(), which would evaluate a lazy proxy
+            if kind in _CALLABLES:  # functions come first: their code shows which parts of the other objects matter
+                pending.appendleft(found)
+            elif kind not in _SCALARS and not issubclass(kind, type):
+                pending.append(found)
+                appended += 1
+        return appended
+
+    def compare(self) -> _Differences:
+        """Find what the handler has changed since."""
+        changes = (
+            _Change(place, key, old, _read(place, key)) for place, values in self.values for key, old in values.items()
+        )
+        return _Differences(
+            list(filter(_needs_restoring, changes)),
+            [name for name, place, key, old in self.fields if not _equal(place.get(key, old), old)],
+            [name for name, *sample in self.collections if not _has_only_grown(*sample)],
+        )
+
+    def _record(self, name: str, value: Any) -> Iterable[_Reference]:
+        """Record the state of one object, and return the objects that it refers to."""
+        kind = type(value)
+        if kind is FunctionType:
+            return self._record_function(value)
+        if kind is MethodType:
+            return ("self", value.__self__), (name, value.__func__)
+        if issubclass(kind, partial):
+            return (("an argument", each) for each in (value.func, *value.args, *value.keywords.values()))
+        if kind.__module__.startswith(_LIBRARIES):
+            return ()
+        if issubclass(kind, _COLLECTIONS):
+            return self._record_collection(name, value)
+        return self._record_attributes(name, value)
+
+    def _record_function(self, function: FunctionType) -> Iterator[_Reference]:
+        own = self._read_code(function)
+        for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            contents = _read(cell, "cell_contents")
+            if contents is not _MISSING and variable not in self.names.get("STORE_DEREF", ()):
+                self.values.append((cell, {"cell_contents": contents}))
+                yield variable, contents
+        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
+        yield from (("a default argument", default) for default in defaults)
+        yield from find_helpers(map(function.__globals__.get, own.get("LOAD_GLOBAL", ())), self._installed)
+
+    def _read_code(self, function: FunctionType) -> dict[str, frozenset[str]]:
+        own = find_names(function.__code__)
+        for instruction, names in own.items():
+            self.names.setdefault(instruction, set()).update(names)
+        return own
+
+    def _record_collection(self, name: str, value: Any) -> Iterable[_Reference]:
+        is_dict = isinstance(value, dict)
+        sample = list(islice(dict.items(value) if is_dict else value, _MAX_ITEMS))
+        if not self.names["LOAD_ATTR"] & _DRAINS:
+            is_restorable = is_dict and len(sample) == len(value)
+            if is_restorable:
+                assigned = self.names.get("STORE_SUBSCR", ())
+                kept = {key: item for key, item in sample if key not in assigned and ANY_KEY not in assigned}
+                self.values.append((value, kept))
+            pairs = [(key, _MISSING) for key, _ in sample] if is_restorable else sample
+            self.collections.append((name, value, len(value), pairs))
+        if is_dict:  # a callback that names some of the keys is taken to read only those
+            named = [item for key, item in sample if type(key) is str and key in self.names.get("LOAD_CONST", ())]
+            sample = named or [item for _, item in sample]
+        return () if _SCALARS.issuperset(map(type, sample)) else zip(repeat(name), sample)
+
+    def read_methods(self, kind: type) -> dict[str, Any]:
+        """Read the code of the methods that the callback may call, and return the class's members by the names used."""
+        used = self.names["LOAD_ATTR"]
+        members = dict[str, Any]()
+        while new := used - members.keys():
+            members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
+            for _, method in find_helpers((members[key] for key in new - _SAVES), self._installed):
+                self._read_code(method)
+        return members
+
+    def _record_attributes(self, name: str, value: Any) -> Iterator[_Reference]:
+        members = self.read_methods(kind := type(value))
+        used = self.names["LOAD_ATTR"] - self.names.get("STORE_ATTR", set())
+        if not is_application_class(kind, self._installed):
+            used = {key for key in used if not key.startswith("_")}
+        attributes: Any = _read(value, "__dict__")
+        attributes = attributes if type(attributes) is dict else {}
+        if "_state" in attributes and hasattr(kind, "_meta"):
+            attributes = self._record_model(name, attributes, used)
+        else:
+            self.values.append((attributes, {key: attributes[key] for key in used & attributes.keys()}))
+        slots = {key: _read(value, key) for key in used if type(members[key]) is MemberDescriptorType}
+        self.values.append((value, slots))
+        yield from ((f"{name}.{key}", inner) for key, inner in (attributes | slots).items() if key in used)
+
+    def _record_model(self, name: str, attributes: dict[str, Any], used: set[str]) -> dict[str, Any]:
+        """Record all fields of a Django model, which a template or serializer may read. Add its related objects."""
+        state = attributes["_state"]
+        if state.adding:  # the callback is waiting for its primary key
+            return {}
+        if self.names["LOAD_ATTR"] & _SAVES:
+            self.fields += ((f"{name}.{key}", attributes, key, attributes[key]) for key in used & attributes.keys())
+            return {}
+        self.has_models = True
+        assigned = self.names.get("STORE_ATTR", ())
+        fields = {key: value for key, value in attributes.items() if key not in assigned}
+        self.values += [(attributes, fields), (vars(state), {"fields_cache": dict(state.fields_cache)})]
+        return {**attributes, **state.fields_cache}
+
+
+class _Contents:
+    """What some objects hold now. Checking that is far cheaper than recording them again."""
+
+    def __init__(self, objects: Iterable[Any], slots: list[tuple[Any, str]]) -> None:
+        self._objects = list(objects)
+        self._dicts: list[dict[Any, Any]] = []
+        self._sequences: list[Any] = []
+        self._owners: list[Any] = []
+        self._attributes: list[dict[str, Any]] = []
+        self._slots = slots
+        for each in self._objects:
+            self._add(each)
+        self._sized = [*self._dicts, *self._sequences, *self._attributes]
+        self._lengths = list(map(len, self._sized))
+        self._held = list(self._list_held())
+
+    def is_unchanged(self) -> bool:
+        """Return whether each object still holds the very same objects."""
+        return list(map(len, self._sized)) == self._lengths and all(map(is_, self._list_held(), self._held))
+
+    def _add(self, value: Any) -> None:
+        kind = type(value)
+        if issubclass(kind, _COLLECTIONS):
+            (self._dicts if issubclass(kind, dict) else self._sequences).append(value)
+        elif type(attributes := _read(value, "__dict__")) is dict:
+            self._owners.append(value)
+            self._attributes.append(attributes)
+
+    def _list_held(self) -> Iterator[object]:
+        items = chain(self._sequences, map(dict.keys, self._dicts), map(dict.values, self._dicts))
+        return chain(
+            map(type, self._objects),
+            map(_read, self._owners, repeat("__dict__")),
+            chain.from_iterable(map(islice, items, repeat(_MAX_ITEMS))),
+            chain.from_iterable(self._attributes),
+            chain.from_iterable(map(dict.values, self._attributes)),
+            (_read(place, name) for place, name in self._slots),
+        )
+
+
+class _Rest:
+    """The end of a search, from the first of many objects on. Callbacks over one collection have it in common."""
+
+    def __init__(self, recording: _Recording, pending: deque[_Reference], visited: dict[int, object]) -> None:
+        self.recording = recording
+        self._start = list(pending)
+        self._skipped = set(visited)
+        self._room = _MAX_OBJECTS - len(visited)
+        self._seen: set[int] = set()
+        #: How many of the pending objects the search has reached. More than there were, if it went on to theirs.
+        self._steps = 0
+        while pending and len(visited) < _MAX_OBJECTS:
+            self._seen.add(id(pending[0][1]))
+            self._steps += 1
+            recording.record_next(pending, visited)
+        self._is_cut_short = self._steps <= len(self._start) and len(visited) == _MAX_OBJECTS
+        if self._is_cut_short:
+            del self._start[self._steps :]
+        objects = [value for key, value in visited.items() if key not in self._skipped]
+        self._skipped &= self._seen
+        self.functions = [each for each in objects if type(each) is FunctionType]
+        self._contents = None
+        if not any(issubclass(type(each), _CALLABLES) for each in objects):
+            read = (each for each in objects if not type(each).__module__.startswith(_LIBRARIES))
+            slots = [
+                (place, key) for place, keys in recording.values for key in keys if not issubclass(type(place), dict)
+            ]
+            self._contents = _Contents(chain.from_iterable(map(_add_model_state, read)), slots)
+
+    def is_same(self, pending: deque[_Reference], visited: dict[int, object]) -> bool:
+        """Return whether a search that continued from here would record the same."""
+        if self._contents is None or self._room != _MAX_OBJECTS - len(visited):
+            return False
+        if len(pending) < len(self._start) or (len(pending) > len(self._start) and not self._is_cut_short):
+            return False
+        return (
+            self._seen.intersection(visited) == self._skipped
+            and all(old[1] is new[1] and old[0] == new[0] for old, new in zip(self._start, pending, strict=False))
+            and self._contents.is_unchanged()
+        )
+
+
+#: The latest `_Rest` for each set of names. The snapshots of one transaction share it.
+Recorded = dict[object, _Rest]
+#: The differences that were found at one moment. The snapshots that are settled together share it.
+Compared = dict[_Recording, _Differences]
+_NO_GLOBALS = Globals()
+
+
 class Snapshot:
     """The state that a callback refers to. Take it with `take`, and call `settle` before any callback runs."""
 
     def __init__(self, callback: Callable[..., object], where: str = "") -> None:
         self.callback = callback
         self.where = where
-        self._values: list[tuple[Any, dict[Any, object]]] = []
-        #: The name, length and first items of each collection.
-        self._collections: list[tuple[str, Any, int, list[Any]]] = []
-        #: The name, place, key and value of each field that the callback reads, and might save if it were restored.
-        self._fields: list[tuple[str, Any, str, object]] = []
-        self._changes: list[_Change] = []
-        #: The names that the callback and its helpers use, by the instruction that uses them.
-        self._names: dict[str, set[str]] = {}
+        self._recordings: Sequence[_Recording] = ()
+        #: The state that installed helpers use. It fails no job, because the checks also reject correct ones.
+        self._installed_recordings: Sequence[_Recording] = ()
+        self._changes: Sequence[list[_Change]] = ()
         #: This thread's attributes of each `threading.local`, and a copy of them.
         self._thread_locals: list[tuple[dict[str, Any], dict[str, Any]]] = []
-        self._globals = Globals()
-        self._installed_globals = Globals()
-        #: The installed packages whose code is being read as the application's.
-        self._installed: Container[str] = ()
+        #: The attributes of those that the callback and its helpers may assign.
+        self._assigned: frozenset[str] = _NO_NAMES
+        self._globals = self._installed_globals = _NO_GLOBALS
         self._has_models = False
         self._context = copy_context()
 
-    def take(self, context: Context | None = None) -> None:
+    def take(self, context: Context | None = None, recorded: Recorded | None = None) -> None:
         """Record the state now, when a plain task would run the callback. Those of one commit share a `context`."""
-        self._globals = Globals(self._record_references())
+        self._recordings, functions = self._record_references((), recorded)
+        self._globals = Globals(functions)
         if INSTALLED_PACKAGES:
-            self._record_installed_code()
+            self._installed_recordings, functions = self._record_references(INSTALLED_PACKAGES, recorded)
+            with suppress(LookupError, RuntimeError):  # a global may be a proxy that is not bound
+                self._installed_globals = Globals(functions, INSTALLED_PACKAGES)
         self._context = copy_context() if context is None else context
-        self._record_thread_locals()
+        recordings = (*self._recordings, *self._installed_recordings)
+        self._has_models = any(each.has_models for each in recordings)
+        self._record_thread_locals(recordings[-1].names)
+        for own in (*self._recordings[:1], *self._installed_recordings[:1]):
+            own.names.clear()  # they take more memory than the state
 
-    def _record_installed_code(self) -> None:
-        """Add the state that installed helpers use. It fails no job, because the checks also reject correct ones."""
-        collections = list(self._collections)
-        fields = list(self._fields)
-        self._installed = INSTALLED_PACKAGES
-        functions = self._record_references()
-        with suppress(LookupError, RuntimeError):  # a global may be a proxy that is not bound
-            self._installed_globals = Globals(functions, INSTALLED_PACKAGES)
-        self._collections = collections
-        self._fields = fields
-
-    def _record_references(self) -> list[FunctionType]:
-        """Record the objects that the callback leads to, and return the functions among them."""
-        # Functions come first, because their code shows which parts of the other objects matter.
+    def _record_references(
+        self, installed: Container[str], recorded: Recorded | None
+    ) -> tuple[list[_Recording], list[FunctionType]]:
+        """Record the objects that the callback leads to. Also return the functions among them."""
+        own = _Recording({"LOAD_ATTR": {"__call__"}}, installed)
         pending: deque[_Reference] = deque([("the callback", self.callback)])
         visited: dict[int, object] = {}
-        self._names = {"LOAD_ATTR": {"__call__"}}
-        while pending and len(visited) < _MAX_OBJECTS:
-            name, value = pending.popleft()
-            if id(value) not in visited:
-                visited[id(value)] = value
-                for found in self._record(name, value):
-                    kind = type(found[1])  # not isinstance(), which would evaluate a lazy proxy
-                    if kind in (FunctionType, MethodType, partial):
-                        pending.appendleft(found)
-                    elif kind not in _SCALARS and not issubclass(kind, type):
-                        pending.append(found)
-        return [each for each in visited.values() if type(each) is FunctionType]
+        first_of_many = None
+        while pending and len(visited) < _MAX_OBJECTS and pending[0] is not first_of_many:
+            appended = own.record_next(pending, visited)
+            if appended >= _MANY and first_of_many is None and recorded is not None:
+                first_of_many = pending[-appended]
+        functions = [each for each in visited.values() if type(each) is FunctionType]
+        if recorded is None or not pending or len(visited) == _MAX_OBJECTS:
+            return [own], functions
+        key = (bool(installed), *((instruction, frozenset(used)) for instruction, used in own.names.items()))
+        if key not in recorded or not recorded[key].is_same(pending, visited):
+            recorded[key] = _Rest(_Recording(own.names, installed), pending, visited)
+        return [own, recorded[key].recording], functions + recorded[key].functions
 
-    def settle(self) -> str | None:
+    def _record_thread_locals(self, names: _Names) -> None:
+        """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
+        if not find_thread_locals() or "__dict__" in names["LOAD_ATTR"] or "vars" in names.get("LOAD_GLOBAL", ()):
+            return
+        reader = _Recording(names, INSTALLED_PACKAGES)
+        for local in find_thread_locals():
+            if type(local) is not threading.local:
+                reader.read_methods(type(local))
+            with suppress(Exception):  # a subclass runs its `__init__` on first use in each thread
+                self._thread_locals.append((vars(local), dict(vars(local))))
+        kinds = ["STORE_ATTR"]
+        if reader.names.get("LOAD_GLOBAL", set()) & {"setattr", "delattr"}:
+            kinds.append("LOAD_CONST")
+        self._assigned = frozenset(name for kind in kinds for name in reader.names.get(kind, ()))
+
+    def settle(self, compared: Compared | None = None) -> str | None:
         """Find what the handler has changed since. Return the name of something that cannot be restored, if any."""
-        self._changes = []
-        for place, values in self._values:
-            changes = (_Change(place, key, old, _read(place, key)) for key, old in values.items())
-            self._changes += filter(_needs_restoring, changes)
+        compared = {} if compared is None else compared
+        own = _compare_all(self._recordings, compared)
+        changes = [each.changes for each in (*own, *_compare_all(self._installed_recordings, compared))]
         for place, values in self._thread_locals:
-            assigned = self._find_assigned_names() | self._installed_globals.find_installed_assignments()
+            assigned = self._assigned | self._installed_globals.find_installed_assignments()
             keys = (place.keys() | values.keys()) - assigned
-            changes = (_Change(place, key, _read(values, key), _read(place, key)) for key in keys)
-            self._changes += (
-                change for change in changes if change.new is not change.old and not _is_closeable(change.old)
-            )
-        changed = [name for name, place, key, old in self._fields if not _equal(place.get(key, old), old)]
-        changed += (name for name, *sample in self._collections if not _has_only_grown(*sample))
-        return changed[0] if changed else None
+            found = (_Change(place, key, _read(values, key), _read(place, key)) for key in keys)
+            changes.append([each for each in found if each.new is not each.old and not _is_closeable(each.old)])
+        self._changes = tuple(filter(None, changes))
+        return next(chain(*(each.fields for each in own), *(each.collections for each in own)), None)
 
     def find_changed_global(self, *, by_anyone: bool) -> str | None:
         """Return the name of a global that the callback reads, and that the handler has changed since `take`."""
@@ -139,7 +383,9 @@ class Snapshot:
 
     def __call__(self, *args: Any) -> object:
         # Keep the values that an earlier callback has assigned.
-        changes = [change for change in self._changes if _read(change.place, change.key) is change.new]
+        changes = [change for part in self._changes for change in part if _read(change.place, change.key) is change.new]
+        if not changes:
+            return self._context.run(self.callback, *args)
         with _restore(changes), _keep_saves_current(changes if self._has_models else []):
             result = self._context.run(self.callback, *args)
             for change in changes:
@@ -148,110 +394,21 @@ class Snapshot:
                     _warn_of_replaced_thread_local(change.key)
             return result
 
-    def _record_thread_locals(self) -> None:
-        """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
-        used = self._names["LOAD_ATTR"]
-        if "__dict__" in used or "vars" in self._names.get("LOAD_GLOBAL", ()):
-            return
-        for local in find_thread_locals():
-            self._read_methods(type(local))
-            with suppress(Exception):  # a subclass runs its `__init__` on first use in each thread
-                self._thread_locals.append((vars(local), dict(vars(local))))
 
-    def _find_assigned_names(self) -> set[str]:
-        """Return the attributes that the callback and its helpers may assign."""
-        kinds = ["STORE_ATTR"]
-        if self._names.get("LOAD_GLOBAL", set()) & {"setattr", "delattr"}:
-            kinds.append("LOAD_CONST")
-        return {name for kind in kinds for name in self._names.get(kind, ())}
+def _compare_all(recordings: Sequence[_Recording], compared: Compared) -> list[_Differences]:
+    """Compare a callback's own recording, and then the one that it may share, unless that is `compared` already."""
+    for shared in recordings[1:]:
+        if shared not in compared:
+            compared[shared] = shared.compare()
+    return [compared.get(each) or each.compare() for each in recordings]
 
-    def _record(self, name: str, value: Any) -> Iterator[_Reference]:
-        """Record the state of one object, and yield the objects that it refers to."""
-        kind = type(value)
-        if kind is FunctionType:
-            yield from self._record_function(value)
-        elif kind is MethodType:
-            yield from (("self", value.__self__), (name, value.__func__))
-        elif issubclass(kind, partial):
-            yield from (("an argument", each) for each in (value.func, *value.args, *value.keywords.values()))
-        elif kind.__module__.startswith(_LIBRARIES):
-            return
-        elif issubclass(kind, (list, set, dict, tuple, deque)):
-            yield from self._record_collection(name, value)
-        else:
-            yield from self._record_attributes(name, value)
 
-    def _record_function(self, function: FunctionType) -> Iterator[_Reference]:
-        own = self._read_code(function)
-        for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            contents = _read(cell, "cell_contents")
-            if contents is not _MISSING and variable not in self._names.get("STORE_DEREF", ()):
-                self._values.append((cell, {"cell_contents": contents}))
-                yield variable, contents
-        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
-        yield from (("a default argument", default) for default in defaults)
-        yield from find_helpers(map(function.__globals__.get, own.get("LOAD_GLOBAL", ())), self._installed)
-
-    def _read_code(self, function: FunctionType) -> dict[str, frozenset[str]]:
-        own = find_names(function.__code__)
-        for instruction, names in own.items():
-            self._names.setdefault(instruction, set()).update(names)
-        return own
-
-    def _record_collection(self, name: str, value: Any) -> Iterator[_Reference]:
-        is_dict = isinstance(value, dict)
-        sample = list(islice(dict.items(value) if is_dict else value, _MAX_ITEMS))
-        if not self._names["LOAD_ATTR"] & _DRAINS:
-            is_restorable = is_dict and len(sample) == len(value)
-            if is_restorable:
-                assigned = self._names.get("STORE_SUBSCR", ())
-                kept = {key: item for key, item in sample if key not in assigned and ANY_KEY not in assigned}
-                self._values.append((value, kept))
-            pairs = [(key, _MISSING) for key, _ in sample] if is_restorable else sample
-            self._collections.append((name, value, len(value), pairs))
-        if is_dict:  # a callback that names some of the keys is taken to read only those
-            named = [item for key, item in sample if type(key) is str and key in self._names.get("LOAD_CONST", ())]
-            sample = named or [item for _, item in sample]
-        yield from ((name, item) for item in sample)
-
-    def _read_methods(self, kind: type) -> dict[str, Any]:
-        """Read the code of the methods that the callback may call, and return the class's members by the names used."""
-        used = self._names["LOAD_ATTR"]
-        members = dict[str, Any]()
-        while new := used - members.keys():
-            members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
-            for _, method in find_helpers((members[key] for key in new - _SAVES), self._installed):
-                self._read_code(method)
-        return members
-
-    def _record_attributes(self, name: str, value: Any) -> Iterator[_Reference]:
-        members = self._read_methods(kind := type(value))
-        used = self._names["LOAD_ATTR"] - self._names.get("STORE_ATTR", set())
-        if not is_application_class(kind, self._installed):
-            used = {key for key in used if not key.startswith("_")}
-        attributes: Any = _read(value, "__dict__")
-        attributes = attributes if type(attributes) is dict else {}
-        if "_state" in attributes and hasattr(kind, "_meta"):
-            attributes = self._record_model(name, attributes, used)
-        else:
-            self._values.append((attributes, {key: attributes[key] for key in used & attributes.keys()}))
-        slots = {key: _read(value, key) for key in used if type(members[key]) is MemberDescriptorType}
-        self._values.append((value, slots))
-        yield from ((f"{name}.{key}", inner) for key, inner in (attributes | slots).items() if key in used)
-
-    def _record_model(self, name: str, attributes: dict[str, Any], used: set[str]) -> dict[str, Any]:
-        """Record all fields of a Django model, which a template or serializer may read. Add its related objects."""
-        state = attributes["_state"]
-        if state.adding:  # the callback is waiting for its primary key
-            return {}
-        if self._names["LOAD_ATTR"] & _SAVES:
-            self._fields += ((f"{name}.{key}", attributes, key, attributes[key]) for key in used & attributes.keys())
-            return {}
-        self._has_models = True
-        assigned = self._names.get("STORE_ATTR", ())
-        fields = {key: value for key, value in attributes.items() if key not in assigned}
-        self._values += [(attributes, fields), (vars(state), {"fields_cache": dict(state.fields_cache)})]
-        return {**attributes, **state.fields_cache}
+def _add_model_state(value: Any) -> list[Any]:
+    """Return an object, and those in which Django keeps the state of a model."""
+    attributes = _read(value, "__dict__")
+    if type(attributes) is not dict or "_state" not in attributes or not hasattr(type(value), "_meta"):
+        return [value]
+    return [value, attributes["_state"], attributes["_state"].fields_cache]
 
 
 @lru_cache
@@ -289,12 +446,16 @@ def _has_only_grown(collection: Any, length: int, sample: list[Any]) -> bool:
         return False
     if isinstance(collection, dict):
         return all(key in collection and (old is _MISSING or _equal(collection[key], old)) for key, old in sample)
-    return collection.issuperset(sample) if isinstance(collection, set) else all(map(_equal, collection, sample))
+    if isinstance(collection, set):
+        return collection.issuperset(sample)
+    return all(map(is_, collection, sample)) or all(map(_equal, collection, sample))
 
 
 def _equal(first: object, second: object) -> bool:
+    if first is second:
+        return True
     with suppress(Exception):
-        return first is second or bool(first == second)
+        return bool(first == second)
     return False
 
 
@@ -334,6 +495,7 @@ def _keep_saves_current(changes: list[_Change]) -> Iterator[None]:
 
 
 def _read(place: Any, key: Any) -> object:
+    """Return a dictionary's item, or another object's attribute, or else `_MISSING`."""
     try:
         return dict.get(place, key, _MISSING) if issubclass(type(place), dict) else object.__getattribute__(place, key)
     except (AttributeError, ValueError):  # an empty slot or cell

@@ -11,7 +11,6 @@ import threading
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from traceback import walk_stack
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -56,7 +55,7 @@ class Globals:
         self.read = [
             found for each in self._callback for found in _find_globals(each, installed) if found.value is not None
         ]
-        self._handler = _read_stack() if self.read else []
+        self._handler = _read_stack() if self.read else ([], [])
         self._was_alone = bool(self.read) and _is_alone()
 
     def is_assigned_by_callback(self, found: Global) -> bool:
@@ -73,7 +72,8 @@ class Globals:
 
         If another thread or coroutine may have changed it, that is assumed unless the handler's code assigns it.
         """
-        return (self._was_alone and _is_alone()) or _assigns(_follow(self._handler, self._installed), found)
+        handler = (each for each in map(Code, *self._handler) if each.code.co_name != "<module>")
+        return (self._was_alone and _is_alone()) or _assigns(_follow(handler, self._installed), found)
 
 
 def _is_alone() -> bool:
@@ -84,12 +84,18 @@ def _is_alone() -> bool:
     return all(thread.name.startswith("harness-") for thread in others)
 
 
-def _read_stack() -> list[Code]:
+def _read_stack() -> tuple[list[CodeType], list[dict[str, Any]]]:
+    """Return the code and the globals of each frame. Two lists take far less memory than one of pairs."""
     greenlet = sys.modules.get("greenlet")
     parent = greenlet and greenlet.getcurrent().parent  # holds the coroutine that awaits an AsyncSession
     tops = filter(None, (sys._getframe(), getattr(parent, "gr_frame", None)))
-    frames = (frame for top in tops for frame, _ in walk_stack(top))
-    return [Code(frame.f_code, frame.f_globals) for frame in frames if frame.f_code.co_name != "<module>"]
+    codes, modules = [], []
+    for frame in tops:
+        while frame is not None:
+            codes.append(frame.f_code)
+            modules.append(frame.f_globals)
+            frame = frame.f_back
+    return codes, modules
 
 
 def _follow(start: Iterable[Code], installed: Container[str]) -> list[Code]:

@@ -117,6 +117,32 @@ def callbacks_in_many_forms(job):
 
 
 @case
+def rollback_copies_only_the_callbacks_of_its_own_block(job):
+    lengths = []
+    for number in range(20):
+        on_commit(partial(seen.append, f"before {number}"))
+        with suppress(KeyError), atomic():
+            on_commit(partial(seen.append, number))
+            with suppress(KeyError), atomic():
+                on_commit(partial(seen.append, "inner"))
+                lengths.append(len(connection.run_on_commit))
+                raise KeyError
+            if number % 2:
+                raise KeyError
+    on_commit(partial(seen.append, lengths))
+
+
+@case
+def callbacks_share_a_list_of_models_that_change(job):
+    rows = Row.objects.bulk_create(Row(note=str(number)) for number in range(12))
+    for index in range(12):
+        with atomic():
+            for other in (index, -index):
+                on_commit(lambda other=other: notify(rows[other]))
+        rows[index].note = "changed"
+
+
+@case
 def callback_passes_on_a_model_that_changes(job):
     row = Row.objects.create(note="new")
     for row.note in ("paid", "shipped"):

@@ -1,7 +1,10 @@
-"""An after-commit callback never gets a library's object in an outdated state."""
+"""An after-commit callback never gets a library's object in an outdated state, and many callbacks stay cheap."""
 
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -31,3 +34,80 @@ def test_replaced_item_that_cannot_be_compared_counts_as_changed():
     assert callback.settle() is None
     batch[0] = Matrix()
     assert callback.settle() == "batch"
+
+
+@dataclass(slots=True)
+class Slotted:
+    state: object
+
+
+class Model:
+    """Has what a Django model is recognised by."""
+
+    _meta = None
+
+    def __init__(self, state):
+        self._state = SimpleNamespace(adding=False, fields_cache={})
+        self.state = state
+
+
+def read_state(row):
+    return row["state"] if isinstance(row, dict) else row.state
+
+
+def write_state(row, value):
+    if isinstance(row, dict):
+        row["state"] = value
+    else:
+        row.state = value
+
+
+ROWS = pytest.mark.parametrize("build", [dict, SimpleNamespace, Slotted, Model])
+
+
+@ROWS
+@pytest.mark.parametrize("count", [20, 500])
+def test_callbacks_over_one_list_each_see_their_own_moment(build, count):
+    rows = [build(state=0) for _ in range(count)]
+    recorded, compared, snapshots, expected = {}, {}, [], []
+    for step in range(30):
+        if step % 3 == 0:
+            write_state(rows[step % 20], step)
+        if step % 10 == 5:
+            rows.append(build(state=step))
+        snapshots.append(Snapshot(lambda: [read_state(row) for row in rows[:20]]))
+        snapshots[-1].take(recorded=recorded)
+        expected.append([read_state(row) for row in rows[:20]])
+    for row in rows:
+        write_state(row, "last")
+    assert [snapshot.settle(compared) for snapshot in snapshots] == [None] * 30
+    assert [snapshot() for snapshot in snapshots] == expected
+    assert {read_state(row) for row in rows} == {"last"}
+
+
+def test_change_inside_a_shared_list_fails_only_the_callbacks_before_it():
+    rows = [[number] for number in range(20)]
+    recorded, compared = {}, {}
+    snapshots = [Snapshot(lambda: len(rows)) for _ in range(4)]
+    for snapshot in snapshots[:2]:
+        snapshot.take(recorded=recorded)
+    rows[7][0] = "other"
+    for snapshot in snapshots[2:]:
+        snapshot.take(recorded=recorded)
+    assert [snapshot.settle(compared) for snapshot in snapshots] == ["rows", "rows", None, None]
+
+
+@ROWS
+def test_callbacks_over_one_list_record_its_items_once(build):
+    rows = [build(state=0) for _ in range(200)]
+    recorded = {}
+    snapshots = [Snapshot(lambda index=index: read_state(rows[index])) for index in range(200)]
+    snapshots.pop().take(recorded=recorded)
+    tracemalloc.start()
+    try:
+        for snapshot in snapshots:
+            snapshot.take(recorded=recorded)
+        held = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert held / len(snapshots) < 8000  # a recording of 100 rows alone takes 20,000 bytes or more
