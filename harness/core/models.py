@@ -13,7 +13,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from itertools import count
-from typing import Any, Literal, TypeVar, get_origin
+from typing import Any, Literal, NamedTuple, TypeVar, get_origin
 from uuid import UUID
 
 from pydantic import BaseModel, RootModel
@@ -27,6 +27,9 @@ T = TypeVar("T")
 _Field = tuple[type[BaseModel], str]
 _SCALARS = (str, int, float, type(None))
 _LEAVES = frozenset((*_SCALARS, bool, bytes, date, datetime, time, Decimal, UUID))
+_CACHED_CLASSES = 1024
+_EMPTY_CHECKSUM = zlib.crc32(ascii("[]").encode())
+_NOT_DECIMALS = _LEAVES - {Decimal}
 #: These return the same value in every process.
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
 #: Seconds by which a Unix time from a factory may differ from the present, as a deadline does.
@@ -42,11 +45,27 @@ class Serialized:
     __slots__ = ("_marks",)
 
 
+class _ModelClass(NamedTuple):
+    """The names of a model's fields, of those that are sent, and the serialization aliases by name."""
+
+    names: list[str]
+    sent: list[str]
+    aliases: dict[str, str]
+
+
+@lru_cache(_CACHED_CLASSES)
+def _read_class(kind: type[BaseModel]) -> _ModelClass:
+    fields = kind.model_fields
+    sent = [name for name, field in fields.items() if not field.exclude]
+    aliases = {name: field.serialization_alias for name, field in fields.items() if field.serialization_alias}
+    return _ModelClass(list(fields), sent, aliases)
+
+
 def get_parts(value: Any) -> dict[str, Any]:
     """Return the sent fields or items of a value, under keys that are the same in every process."""
     if isinstance(value, BaseModel):
-        sent = (name for name, field in type(value).model_fields.items() if not field.exclude)
-        fields = {name: vars(value)[name] for name in sent if name in vars(value)}
+        held = vars(value)
+        fields = {name: held[name] for name in _read_class(type(value)).sent if name in held}
         return fields | (getattr(value, "__pydantic_extra__", None) or {})
     if isinstance(value, Mapping):
         return {str(key): part for key, part in value.items()}
@@ -75,6 +94,8 @@ def _describe(value: Any) -> str:
 
 
 def _checksum(value: Any) -> int:
+    if type(value) in (list, dict) and not value:  # the usual defaults, which are all described alike
+        return _EMPTY_CHECKSUM
     return 0 if value is None else zlib.crc32(ascii(_describe(value)).encode())
 
 
@@ -132,16 +153,19 @@ def _find_unset(value: Any, count_model: Callable[[], None] = lambda: None) -> M
     value = _unwrap(value)
     if isinstance(value, Serialized):
         return getattr(value, "_marks", Marks())
-    inside = ((key, part) for key, part in get_parts(value).items() if not isinstance(part, _SCALARS))
-    parts = {key: found for key, part in inside if (found := _find_unset(part, count_model))}
+    parts: dict[str, Marks] = {}
+    for key, part in get_parts(value).items():
+        if type(part) not in _LEAVES and not isinstance(part, _SCALARS) and (found := _find_unset(part, count_model)):
+            parts[key] = found
     marks: Marks = {"parts": parts} if parts else {}
     if _has_fields_set(value):
-        fields = type(value).model_fields
-        if unset := [name for name in fields if name not in value.model_fields_set]:
+        kind: type = type(value)
+        fields = _read_class(kind)
+        fields_set = value.model_fields_set
+        if unset := [name for name in fields.names if name not in fields_set]:
             count_model()
             marks["unset"] = unset
-        marked = [name for name in fields if name in unset or name in parts]
-        if aliases := {name: alias for name in marked if (alias := fields[name].serialization_alias)}:
+        if aliases := {name: alias for name, alias in fields.aliases.items() if name in unset or name in parts}:
             marks["aliases"] = aliases
     return marks
 
@@ -295,6 +319,9 @@ def find_generated(passed: Any, valid: Any, written: Any) -> Iterator[Path]:
     if isinstance(passed, Mapping) and isinstance(written, dict) and _get_fields(valid):
         yield from _find_generated_fields(passed, valid, written)
     elif isinstance(valid, Mapping | list | tuple | deque) and len(passed) == len(valid) == len(written):
+        kinds = set(map(type, passed.values() if isinstance(passed, Mapping) else passed))
+        if not any(issubclass(kind, Mapping | list | tuple) for kind in kinds):
+            return
         keys = list(written) if isinstance(written, dict) else range(len(written))
         for key, old, new in zip(keys, get_parts(passed).values(), get_parts(valid).values(), strict=False):
             yield from ([key, *path] for path in find_generated(old, new, written[key]))
@@ -364,8 +391,20 @@ def _get_fields(value: Any) -> Mapping[str, Any]:
 
 def has_lost_decimals(sent: Any, received: Any) -> bool:
     """Return whether a `Decimal` has become another kind of number, as one does under `float | Decimal`."""
+    if not _has_decimal(sent):
+        return False
     paths = {path for path, part in walk(sent) if isinstance(part, Decimal)}
     return bool(paths) and not paths <= {path for path, part in walk(received) if isinstance(part, Decimal)}
+
+
+def _has_decimal(value: Any) -> bool:
+    """Return whether a `walk` would find a `Decimal`. This is much faster, since it builds no paths."""
+    if isinstance(value, Decimal):
+        return True
+    parts = value if type(value) in (list, tuple) else get_parts(value).values()
+    return not _NOT_DECIMALS.issuperset(map(type, parts)) and any(
+        _has_decimal(part) for part in parts if type(part) not in _NOT_DECIMALS
+    )
 
 
 def find_decimals(valid: Any, written: Any) -> Iterator[Path]:

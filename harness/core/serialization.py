@@ -115,6 +115,9 @@ def _dump(adapter: Adapter, given: Any, **exclusions: bool) -> _Dump | None:
 
 def _read_back(adapter: Adapter, dumped: Any) -> Any:
     """Return what a worker would read."""
+    if not edits.may_edit(adapter):
+        with suppress(pydantic.ValidationError):  # otherwise `readable` returns its input, to be validated alike
+            return adapter.validate_python(dumped)
     return edits.validate(adapter, readable(adapter, dumped))
 
 
@@ -304,6 +307,8 @@ def _key(key: Any) -> str:
 
 def _sort_sets(value: Any, written: Any) -> Any:
     """Sort the lists in `written` that came from sets, whose order differs between processes."""
+    if not _has_order(written):
+        return written
     value = value.root if isinstance(value, pydantic.RootModel) else value
     if isinstance(written, dict):
         inside = _parts(value, written)
@@ -312,6 +317,13 @@ def _sort_sets(value: Any, written: Any) -> Any:
         items = list(map(_sort_sets, value, written))
         return sorted(items, key=_sort_key) if isinstance(value, AbstractSet) else items
     return written
+
+
+def _has_order(written: Any) -> bool:
+    """Return whether a written value is or holds a list of several items."""
+    if type(written) is dict:
+        return any(map(_has_order, written.values()))
+    return type(written) is list and (len(written) > 1 or any(map(_has_order, written)))
 
 
 def _parts(value: Any, written: dict[Any, Any]) -> Iterable[Any]:
