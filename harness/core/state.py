@@ -5,6 +5,8 @@ from datetime import datetime
 from enum import StrEnum
 from typing import Literal, NamedTuple
 
+DEAD_LETTER_STATUSES = ("pending_review", "replayed", "discarded")
+
 
 class JobState(StrEnum):
     """The state of a job: `waiting`, `running`, `done`, `failed` or `cancelled`. Each equals its string."""

@@ -5,8 +5,8 @@ from typing import Any
 from django import forms
 
 from harness.core.failure import Reason
+from harness.core.state import DEAD_LETTER_STATUSES
 from harness.ops.letters.bulk import MAX_BULK
-from harness.schema.tables import DEAD_LETTER_STATUSES
 from harness.store.dead_letters import Filter
 
 MAX_ID = 2**63 - 1

@@ -1,4 +1,9 @@
-"""The `dead-letters`, `replay-sweep` and `prune` commands."""
+"""The `dead-letters`, `replay-sweep` and `prune` commands.
+
+Whatever needs the database is imported where it is used, so that `--help` does not wait for it.
+"""
+
+from __future__ import annotations
 
 import difflib
 import math
@@ -9,7 +14,7 @@ from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,10 +24,7 @@ from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import EXCLUDED_FROM_BULK
-from harness.ops.admin import Admin
-from harness.ops.cli.causes import cause_json, describe_cause
-from harness.ops.cli.paced_replay import replay_paced, show_progress
-from harness.ops.cli.show import audit_json, dead_letter_json, spent_attempts, write_dead_letter
+from harness.core.state import DEAD_LETTER_STATUSES
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     FAILED,
@@ -49,17 +51,14 @@ from harness.ops.cli.terminal import (
     write_line,
 )
 from harness.ops.cli.unmatched import check_unmatched, report_unmatched
-from harness.ops.errors import NotFound
-from harness.ops.letters.actions import DeadLetterReview
-from harness.ops.letters.bulk_queries import BulkRequest
-from harness.ops.letters.causes import CauseReader
-from harness.ops.letters.error_search import ErrorSearch
-from harness.ops.letters.messages import CauseMessages
-from harness.ops.letters.replay import Result, no_such_dead_letter
-from harness.ops.records import ErrorGroup
-from harness.schema.tables import DEAD_LETTER_STATUSES
-from harness.store.dead_letter_search import Argument
-from harness.store.dead_letters import DeadLetter, Filter
+
+if TYPE_CHECKING:
+    from harness.ops.admin import Admin
+    from harness.ops.letters.bulk_queries import BulkRequest
+    from harness.ops.letters.replay import Result
+    from harness.ops.records import ErrorGroup
+    from harness.store.dead_letter_search import Argument
+    from harness.store.dead_letters import DeadLetter, Filter
 
 MAX_ERRORS_SHOWN = 20
 #: Dead letters per second for --stop-after, as in the console.
@@ -109,6 +108,8 @@ class SearchedArgument(click.ParamType):  # type: ignore[type-arg]  # not generi
     name = "name=value"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Argument:
+        from harness.store.dead_letter_search import Argument
+
         if isinstance(value, Argument):
             return value
         name, equals, text = str(value).partition("=")
@@ -184,6 +185,9 @@ def list_(limit: int, before: int | None, reveal: bool, actor: str, as_json: boo
     Shows pending ones unless --status is given. With --json, `total` counts all matches, and `next` is the value of
     --before for the next page, or null. The read is audited.
     """
+    from harness.ops.cli.show import dead_letter_json
+    from harness.ops.letters.error_search import ErrorSearch
+
     admin = current_admin(actor)
     _explain_masked_search(admin, given, reveal=reveal)
     now = datetime.now(UTC)
@@ -219,6 +223,10 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
     first. Each shows its newest error and a suggested command. If its messages differ, the most common ones are listed
     with their counts, which come from a sample if the cause has over 500 dead letters.
     """
+    from harness.ops.cli.causes import cause_json, describe_cause
+    from harness.ops.letters.causes import CauseReader
+    from harness.ops.letters.messages import CauseMessages
+
     admin = current_admin()
     if not admin.is_read_only():
         admin.triage.update()
@@ -238,6 +246,8 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
 
 
 def _entry(dead_letter: DeadLetter, now: datetime) -> tuple[Sequence[str], str]:
+    from harness.ops.cli.show import spent_attempts
+
     age = format_duration((now - dead_letter.created_at).total_seconds())
     values = (
         str(dead_letter.id),
@@ -295,6 +305,10 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 
     Secrets are masked unless --reveal is given. The read is audited, so a read-only connection omits the arguments.
     """
+    from harness.ops.cli.show import audit_json, dead_letter_json, write_dead_letter
+    from harness.ops.errors import NotFound
+    from harness.ops.letters.replay import no_such_dead_letter
+
     admin = current_admin(actor)
     try:
         dead_letter = admin.letters.record(
@@ -349,6 +363,9 @@ def replay(
     failures, so without --rate it replays 10 per second. It also waits while replayed jobs keep failing and retrying:
     see "Stop a replay that fails" in the console's guide.
     """
+    from harness.ops.letters.actions import DeadLetterReview
+    from harness.ops.letters.bulk_queries import BulkRequest
+
     if rate is not None and math.isnan(rate):
         raise click.UsageError("--rate must be a number.")
     if rate or stop_after:
@@ -378,6 +395,8 @@ def discard(**given: Any) -> None:
     If a job has already succeeded, its dead letter is resolved instead. With filters, confirm the number of matches at
     the prompt, with --expect or with --yes.
     """
+    from harness.ops.letters.actions import DeadLetterReview
+
     _bulk("discard", partial(DeadLetterReview.discard_many, in_batches=True), **given)
 
 
@@ -401,6 +420,8 @@ def _bulk(
     to_queue: str | None = None,
     **given: Any,
 ) -> None:
+    from harness.ops.cli.paced_replay import replay_paced, show_progress
+
     admin = current_admin(actor)
     ctx = click.get_current_context()
     _explain_masked_search(admin, given, reveal=reveal)
@@ -465,6 +486,8 @@ def _write_errors(groups: list[ErrorGroup], total: int) -> None:
 
 def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
     """Build a filter. The status defaults to pending, or to any if `ids` are given."""
+    from harness.store.dead_letters import Filter
+
     status = given["status"] or ("all" if ids else "pending_review")
     chosen = {"status": None if status == "all" else status, "arguments": given["arguments"] or ()}
     return Filter(ids=ids, **given | chosen)
@@ -477,6 +500,8 @@ def _choose(
 
     Reasons in `skipped_reasons` are skipped unless selected by ID or reason. Raises UsageError without IDs or filters.
     """
+    from harness.ops.letters.error_search import ErrorSearch
+
     if all(value is None for value in given.values()):
         if not ids:
             all_open = rerun_command("--status", "pending_review")
@@ -499,6 +524,8 @@ def _choose(
 
 def _conflicts(admin: Admin, ids: list[int]) -> int:
     """Count the ID conflicts among these dead letters."""
+    from harness.store.dead_letters import Filter
+
     return len(admin.letters.matching_ids(Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)))
 
 
@@ -526,6 +553,8 @@ _DONE = {
 
 
 def _write_dry_run(verb: str, done: list[tuple[int, Result | Exception]], as_json: bool) -> None:
+    from harness.ops.letters.replay import Result
+
     if as_json:
         results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
         write_json({"matched": len(done), "dry_run": True, "results": results})
@@ -563,6 +592,8 @@ def _write_results(done: list[tuple[int, Result | Exception]], counts: dict[str,
 
 def _result(what: Result | Exception) -> dict[str, str]:
     """Describe one result or error."""
+    from harness.ops.letters.replay import Result
+
     if isinstance(what, Result):
         return {"result": what}
     if isinstance(what, Refused):
