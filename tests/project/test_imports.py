@@ -25,11 +25,10 @@ def test_command_imports_no_extra_libraries() -> None:
     code = """if True:
         import sys
         import celery.bin.celery, harness.wiring
-        from importlib import import_module
-        from harness.ops.cli.main import _WHERE, _locate
+        from harness.ops.cli.main import _WHERE, harness as group
         before = set(sys.modules)
         for name in _WHERE.keys() - {"migrate", "dev"}:
-            import_module(_locate(name)[0])
+            group.commands[name]
         print(*{name.partition(".")[0] for name in sys.modules.keys() - before})
     """
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
