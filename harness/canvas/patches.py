@@ -47,6 +47,11 @@ def install(app: Celery) -> None:
         _apps.add(_unwrap(app))
 
 
+def marks_generated_ids(app: Celery) -> bool:
+    """Return whether each ID that a canvas of `app` makes up is a `GeneratedId`."""
+    return _unwrap(app) in _apps
+
+
 @functools.cache
 def _patch_celery() -> None:
     _patch(canvas._chain, "run", _run_chain)

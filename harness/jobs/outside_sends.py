@@ -7,6 +7,8 @@ from typing import Any
 import kombu
 from celery import Celery
 
+from harness.canvas.later_steps import GeneratedId
+from harness.canvas.patches import marks_generated_ids
 from harness.core.run_once import run_once
 from harness.jobs.invocation import CURRENT_INVOCATION
 from harness.jobs.sending import is_redirected, sends_on_commit
@@ -15,7 +17,7 @@ from harness.transaction.misuse.threads import find_thread_context
 from harness.transaction.observer import get_observer
 from harness.transaction.transaction import CURRENT
 
-_FROM_THREAD = "from another thread", "Send it in the handler's thread"
+_FROM_THREAD = "from another thread", "Send it in the handler's thread or through asyncio.to_thread()"
 _THROUGH_APP = "through another Celery app", "Send it through the job's own app"
 _PROBLEM = (
     "sent {} {}, outside the job's transaction, so a retry would send it again. {}, give a job an ID of its own with "
@@ -29,7 +31,7 @@ def watch_sends() -> None:
     send_task: Any = Celery.send_task
 
     @wraps(send_task)
-    def send_checked(app: Celery, name: str, *args: Any, **options: Any) -> Any:
+    def send_checked(app: Celery, /, name: str, *args: Any, **options: Any) -> Any:
         check_outside_send(app, name, options)
         return send_task(app, name, *args, **options)
 
@@ -44,17 +46,22 @@ def check_outside_send(app: Celery, name: str, options: Mapping[str, Any]) -> No
     if transaction is None or invocation is None or not transaction.is_repeatable:
         return
     own = invocation.task
-    if thread is None and (app is own.app or transaction.options.external):
+    if transaction.declares_effects or (thread is None and app is own.app):
         return
     is_captured = not isinstance(options.get("producer"), kombu.Producer | None)  # as by `enqueue`
     if is_captured or not sends_on_commit(own.harness, own) or is_redirected(app, thread):
         return
-    if not _is_deduplicated(app._tasks.get(name) or own.app._tasks.get(name), options):
+    if not _is_deduplicated(app, app._tasks.get(name) or own.app._tasks.get(name), options):
         problem = _PROBLEM.format(name, *(_FROM_THREAD if thread else _THROUGH_APP))
         get_observer(transaction).reject(problem)
 
 
-def _is_deduplicated(task: object, options: Mapping[str, Any]) -> bool:
-    """Return whether the caller has chosen the ID of what may be a job. A canvas makes up the IDs of its steps."""
+def _is_deduplicated(app: Celery, task: object, options: Mapping[str, Any]) -> bool:
+    """Return whether the caller has chosen the ID of what may be a job. A canvas makes up the IDs that it lacks."""
+    task_id = options.get("task_id")
+    if task_id is None or isinstance(task_id, GeneratedId):
+        return False
     is_step = any(options.get(name) for name in ("group_id", "chain", "chord"))
-    return options.get("task_id") is not None and not is_step and (task is None or is_job(task))
+    if is_step and not marks_generated_ids(app):
+        return False
+    return task is None or is_job(task)

@@ -146,8 +146,8 @@ def job_classes(facts: Facts) -> Iterator[Observation]:
     "`session: Session` of a job, `effects=`",
     Diagnosis(
         Severity.warning,
-        means="Writes through a job's own session or connection are not rolled back on failure, and repeat on the "
-        "next attempt.",
+        means="A write through the job's own SQLAlchemy engine or Django connection fails the job. One through the "
+        "driver is not rolled back on failure, and repeats on the next attempt.",
         do="Pass sessions= or database= to Harness(), or write through a `session: Session` parameter. Otherwise "
         'declare effects="external" if the job calls another system, or effects="none" if it is safe to repeat.',
     ),

@@ -251,14 +251,21 @@ class OtherConnection:
         is_fenced = self.observer.fenced.get(unwrap(self.raw))
         if (is_fenced and is_fenced()) or not self.transaction.is_repeatable or is_bookkeeping(tables):
             return
+        if self._is_declared_effect():
+            return
         if not self.is_postgres:  # it cannot have a fence, and may be no more than a file
             self.observer.warn(_NOT_POSTGRESQL.format(self.name))
         elif self.thread_context is not None:
             self.observer.reject(THREAD_WRITE)
         elif self._is_job_database():
             self.observer.reject(_SAME_DATABASE.format(self.name))
-        elif not self.transaction.options.external:  # for which it is the external effect
+        else:
             self.observer.reject(_OTHER_DATABASE.format(self.name))
+
+    def _is_declared_effect(self) -> bool:
+        """Return whether `effects=` covers a write here. It does not if the job has a connection for that write."""
+        transaction = self.transaction
+        return transaction.declares_effects and not (transaction.is_on_app_connection and self._is_job_database())
 
     def _check_unlock(self) -> None:
         # Nothing is raised here: in a `finally` block that would replace the handler's own exception.

@@ -19,6 +19,7 @@ class EngineTransaction(JobTransaction):
     """A job's transaction on the harness's own engine, with psycopg2 or psycopg 3."""
 
     encloses_jobs = False
+    is_on_app_connection = False
     _needs_reset = False
     _pooled: Connection | None = None
 

@@ -353,6 +353,12 @@ def through_other_app(job, **options):
     other_app.send_task("record", [job.id], ignore_result=True, **options)
 
 
+def send_frozen(job):
+    call = record.s(job.id)
+    call.freeze()
+    call.delay()
+
+
 IN_THREAD = {
     "writes": write,
     "writes_by_function": write_by_function,
@@ -361,6 +367,9 @@ IN_THREAD = {
     "sends": lambda job: record.delay(job.id),
     "sends_plain_task_with_id": lambda job: plain_record.apply_async((job.id,), task_id=f"{job.id}-sent"),
     "sends_group": lambda job: group(record.s(job.id)).delay(),
+    "sends_frozen": send_frozen,
+    "sends_chain": lambda job: (record.s(job.id) | record.si(job.id)).delay(),
+    "sends_group_with_id": lambda job: group(record.s(job.id).set(task_id=f"{job.id}-sent")).delay(),
     "applies": lambda job: record.apply((job.id,)),
     "enqueues": enqueue,
     "sends_with_id": lambda job: record.apply_async((job.id,), task_id=f"{job.id}-sent"),
@@ -378,6 +387,7 @@ IN_HANDLER = {
     "sends": IN_THREAD["sends"],
     "sends_through_other_app": through_other_app,
     "sends_through_other_app_with_id": lambda job: through_other_app(job, task_id=f"{job.id}-sent"),
+    "sends_group_through_other_app": lambda job: group(other_app.signature("unknown"), app=other_app).delay(),
     "sends_through_other_app_immediately": immediately(through_other_app),
     "keeps_books": keep_books,
 }
@@ -385,12 +395,17 @@ IN_HANDLER = {
 REPEATED = [
     action
     for name, action in (*IN_THREAD.items(), *IN_HANDLER.items())
-    if any(word in name for word in ("outside", "once", "immediately", "books")) or name.endswith("s_with_id")
-] + [IN_HANDLER["sends_through_other_app_with_id"]]
+    if any(word in name for word in ("outside", "once", "immediately", "books")) or name.endswith("_with_id")
+]
 for name, action in IN_THREAD.items():
     variant(f"thread_{name}", repeated, action, True)
 for name, action in IN_HANDLER.items():
     variant(name, repeated, action, False)
+for effects in ("external", "none"):
+    variant(f"{effects}_writes", repeated, write, False, effects=effects)
+    variant(f"{effects}_writes_elsewhere", repeated, IN_HANDLER["writes_elsewhere"], False, effects=effects)
+    variant(f"{effects}_thread_writes_elsewhere", repeated, IN_HANDLER["writes_elsewhere"], True, effects=effects)
+    variant(f"{effects}_thread_sends", repeated, IN_THREAD["sends"], True, effects=effects)
 
 
 @job
@@ -527,6 +542,51 @@ async def cancels_task(job: Job):
     task = asyncio.create_task(notify_in_group(job.id))
     await asyncio.sleep(0.01)
     task.cancel()
+
+
+async def fetch(after=None):
+    await asyncio.wait_for((after or asyncio.Event()).wait(), 300)
+    raise ConnectionError
+
+
+async def fail():
+    await asyncio.sleep(0.01)
+    raise ConnectionError
+
+
+@harness.job(name="catches_error_of_gather")
+async def catches_error_of_gather():
+    with contextlib.suppress(ConnectionError):
+        await asyncio.gather(fail(), fetch(), asyncio.create_task(fetch()), asyncio.gather(fetch()))
+
+
+@harness.job(name="takes_first_completed")
+async def takes_first_completed():
+    await next(iter(asyncio.as_completed([asyncio.sleep(0.01), fetch()])))
+
+
+@harness.job(name="never_awaits_gather")
+async def never_awaits_gather():
+    await asyncio.wait([asyncio.gather(fail(), fetch())])
+
+
+@harness.job(name="gives_up_writer", defer_commits=True)
+async def gives_up_writer(job: Job):
+    debited = asyncio.Event()
+
+    async def transfer():
+        if LAYER == "django":
+            from asgiref.sync import sync_to_async
+
+            await sync_to_async(write)(job)
+        else:
+            async with sessions.begin() as session:
+                session.add(Row(key=job.id, note="debit"))
+        debited.set()
+        await fetch()
+
+    with contextlib.suppress(ConnectionError):
+        await asyncio.gather(fetch(after=debited), transfer())
 
 
 # After the commit.

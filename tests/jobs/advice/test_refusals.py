@@ -162,6 +162,9 @@ def test_decorator_may_go_on_after_a_rollback(site, name, rows):
         ("thread_sends", "send_immediately()"),
         ("thread_sends_plain_task_with_id", "send_immediately()"),
         ("thread_sends_group", "send_immediately()"),
+        ("thread_sends_frozen", "send_immediately()"),
+        ("thread_sends_chain", "send_immediately()"),
+        ("sends_group_through_other_app", "send_immediately()"),
         ("thread_applies", "from another thread"),
         ("writes_elsewhere", "once()"),
         ("writes_by_function_elsewhere", "once()"),
@@ -179,6 +182,17 @@ def test_write_through_the_applications_engine_needs_sessions(site):
     assert_done(site, "writes_once_through_own_engine", ["posted"])
 
 
+@on("url")
+@each("external_writes none_writes")
+def test_job_with_declared_effects_may_write_through_the_applications_engine(site, name):
+    assert_done(site, name, ["posted"])
+
+
+@on("psycopg2")
+def test_declared_effects_do_not_allow_a_write_beside_the_given_sessions(site):
+    assert_dead(site, "none_writes", "permanent", "Harness(app, sessions=...)")
+
+
 @pytest.mark.parametrize(
     ("name", "posts"),
     [
@@ -186,6 +200,10 @@ def test_write_through_the_applications_engine_needs_sessions(site):
         ("thread_writes_once", 1),
         ("writes_outside_elsewhere", 2),
         ("writes_once_elsewhere", 1),
+        ("external_writes_elsewhere", 1),
+        ("none_writes_elsewhere", 1),
+        ("external_thread_writes_elsewhere", 1),
+        ("none_thread_writes_elsewhere", 1),
         ("thread_keeps_books", 0),
         ("keeps_books", 0),
     ],
@@ -200,6 +218,9 @@ def test_explicit_write_outside_the_transaction_works(site, name, posts):
     [
         ("sends_and_retries", 1),
         ("thread_sends_with_id", 1),
+        ("thread_sends_group_with_id", 1),
+        ("external_thread_sends", 1),
+        ("none_thread_sends", 1),
         ("thread_enqueues_with_id", 1),
         ("thread_sends_immediately", 2),
         ("sends_through_other_app_with_id", 1),
@@ -256,7 +277,13 @@ def test_asyncio_task_that_has_to_be_cancelled_fails_its_job(site, name):
     assert_dead(site, name, "permanent", "notify(), which had to be cancelled. Await every task")
 
 
-@each("awaits_task cancels_task")
+@on("django", "asyncpg")
+@each("never_awaits_gather gives_up_writer")
+def test_gathered_task_that_was_never_awaited_or_has_written_fails_its_job(site, name):
+    assert_dead(site, name, "permanent", "return_exceptions=True")
+
+
+@each("awaits_task cancels_task catches_error_of_gather takes_first_completed")
 def test_awaited_or_cancelled_asyncio_task_is_no_fault(site, name):
     assert_done(site, name, [])
 
