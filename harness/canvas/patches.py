@@ -24,7 +24,7 @@ from harness.brokers.postgresql import is_postgresql
 from harness.canvas.later_steps import GeneratedId, copy_canvas, has_later_steps_to_name, name_later_steps
 from harness.core.forks import PerProcess
 from harness.core.ids import ordered_id
-from harness.core.job_ids import normalize_id, normalize_task_id
+from harness.core.job_ids import normalize_id, normalize_task_id, reject_enqueue_options
 from harness.core.marks import MarkedDict, MarkedList
 
 Method = Callable[..., Any]
@@ -45,11 +45,6 @@ def install(app: Celery) -> None:
     with _lock.get():
         _patch_celery()
         _apps.add(_unwrap(app))
-
-
-def marks_generated_ids(app: Celery) -> bool:
-    """Return whether each ID that a canvas of `app` makes up is a `GeneratedId`."""
-    return _unwrap(app) in _apps
 
 
 @functools.cache
@@ -188,14 +183,15 @@ def _freeze(freeze: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any
 
 @functools.cache
 def order_sent_ids() -> None:
-    """Convert the ID of a job that `send_task` sends by its name, or give it a time-ordered one. Idempotent."""
+    """Have `send_task` check a job's options, and convert its ID or give it a time-ordered one. Idempotent."""
     original = Celery.send_task
 
     @functools.wraps(original)
     def send_task(self: Celery, name: str, *args: Any, **options: Any) -> Any:
-        given = options.get("task_id")
-        has_id = (given and isinstance(given, str)) or len(args) > _ARGUMENTS_BEFORE_ID
-        if not has_id and self in _apps and _is_job(self, name):
+        if self not in _apps or not _is_job(self, name):
+            return original(self, name, *args, **options)
+        reject_enqueue_options(name, options)
+        if len(args) <= _ARGUMENTS_BEFORE_ID:
             normalize_task_id(options)
             options["task_id"] = options.get("task_id") or ordered_id()
         return original(self, name, *args, **options)

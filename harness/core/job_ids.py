@@ -9,12 +9,18 @@ from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
+from harness.core.errors import UsageError
 from harness.core.text import format_int
 
 JobId = str | int | UUID
 
 #: Repeats the message's ID if that was given as an integer or a UUID.
 CONVERTED_ID = "harness_converted_id"
+_ENQUEUE_ONLY = {
+    "job_id": 'Use task_id= here, as in apply_async(args, task_id="order-1").',
+    "delay": "Use countdown= here.",
+    "ordering_key": "Use harness.enqueue(session, job.s(…), ordering_key=…).",
+}
 
 
 def normalize_id(job_id: Any) -> Any:
@@ -30,6 +36,13 @@ def normalize_task_id(options: dict[str, Any]) -> None:
     if (text := normalize_id(given)) is not given:
         options["task_id"] = text
         options["headers"] = {**(options.get("headers") or {}), CONVERTED_ID: text}
+
+
+def reject_enqueue_options(task: str, options: dict[str, Any]) -> None:
+    """Raise UsageError for `job_id=` and the other options of `enqueue`, which Celery's sends would ignore."""
+    for name, advice in _ENQUEUE_ONLY.items():
+        if options.get(name) is not None:
+            raise UsageError(f"{task}: only harness.enqueue() supports {name}=. {advice}")
 
 
 def hash_id(text: str) -> str:

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from celery.exceptions import Retry
+from celery.exceptions import MaxRetriesExceededError, Retry
 from celery.exceptions import TimeoutError as ResultTimeout
 
-from harness.core.errors import TransactionRefused
+from harness.core.errors import RetryLater, TransactionRefused
 from harness.jobs.options.option import warn_once
 from harness.transaction.changes import MAX_LINKS
 
@@ -28,8 +28,8 @@ _ATTEMPT_WRITE = (
     "atomic=False."
 )
 _RETRY_AFTER_COMMIT = (
-    "called retry() after commit(). With defer_commits=True the retry would undo that commit. To keep it, call "
-    "job.checkpoint() instead, or pass atomic=False. To undo it and wait, raise harness.NotReady."
+    "called retry() after commit(), or raised RetryLater. With defer_commits=True the retry would undo that commit. To "
+    "keep it, call job.checkpoint() instead, or pass atomic=False. To undo it and wait, raise harness.NotReady."
 )
 _WAITED_FOR_SEND = (
     "The tasks that this job has sent start only after it commits. To wait for one, send it inside "
@@ -49,10 +49,12 @@ def advise_on_failure(transaction: JobTransaction, error: BaseException) -> None
     if any(map(changes.has_change_for, reasons)):
         warn_once(f"Job {task} {_FAILURE_WRITE}")
     # A retry for an error is meant to undo the attempt. Django commits whatever no block has rolled back.
-    is_plain_retry = isinstance(error, Retry) and not changes.is_own(error.__context__)
+    asks_for_retry = isinstance(error, Retry | RetryLater) and not isinstance(error, MaxRetriesExceededError)
+    is_plain_retry = asks_for_retry and not changes.is_own(error.__context__)
     if is_plain_retry and changes.has_deferred_commit and transaction.options.defer_commits:
         raise TransactionRefused(f"Job {task} {_RETRY_AFTER_COMMIT}") from error
-    if is_plain_retry and changes.first_plain_write is not None and transaction.django_alias is not None:
+    has_django_write = changes.first_plain_write is not None and transaction.django_alias is not None
+    if is_plain_retry and has_django_write and isinstance(error, Retry):  # a plain task has no RetryLater
         warn_once(f"Job {task} {_ATTEMPT_WRITE}")
     for reason in reasons if changes.has_sent else ():
         if type(reason) is ResultTimeout and _WAITED_FOR_SEND not in str(reason):

@@ -8,9 +8,9 @@ import kombu
 from celery import Celery
 
 from harness.canvas.later_steps import GeneratedId
-from harness.canvas.patches import marks_generated_ids
 from harness.core.run_once import run_once
 from harness.jobs.invocation import CURRENT_INVOCATION
+from harness.jobs.send_checks import reject_own_id
 from harness.jobs.sending import is_redirected, sends_on_commit
 from harness.runtime import is_job
 from harness.transaction.misuse.threads import find_thread_context
@@ -32,6 +32,7 @@ def watch_sends() -> None:
 
     @wraps(send_task)
     def send_checked(app: Celery, /, name: str, *args: Any, **options: Any) -> Any:
+        reject_own_id(app._tasks.get(name), options.get("task_id"))
         check_outside_send(app, name, options)
         return send_task(app, name, *args, **options)
 
@@ -51,17 +52,17 @@ def check_outside_send(app: Celery, name: str, options: Mapping[str, Any]) -> No
     is_captured = not isinstance(options.get("producer"), kombu.Producer | None)  # as by `enqueue`
     if is_captured or not sends_on_commit(own.harness, own) or is_redirected(app, thread):
         return
-    if not _is_deduplicated(app, app._tasks.get(name) or own.app._tasks.get(name), options):
+    if not _is_deduplicated(app._tasks.get(name) or own.app._tasks.get(name), options, is_own_app=app is own.app):
         problem = _PROBLEM.format(name, *(_FROM_THREAD if thread else _THROUGH_APP))
         get_observer(transaction).reject(problem)
 
 
-def _is_deduplicated(app: Celery, task: object, options: Mapping[str, Any]) -> bool:
+def _is_deduplicated(task: object, options: Mapping[str, Any], *, is_own_app: bool) -> bool:
     """Return whether the caller has chosen the ID of what may be a job. A canvas makes up the IDs that it lacks."""
     task_id = options.get("task_id")
     if task_id is None or isinstance(task_id, GeneratedId):
         return False
     is_step = any(options.get(name) for name in ("group_id", "chain", "chord"))
-    if is_step and not marks_generated_ids(app):
+    if is_step and not is_own_app:  # whose canvas may not mark the IDs that it generates
         return False
     return task is None or is_job(task)

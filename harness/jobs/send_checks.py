@@ -9,18 +9,23 @@ from kombu.utils import json
 from harness.core.errors import DualWrite, UsageError
 from harness.core.job_ids import JobId, normalize_id
 from harness.jobs.bases import overrides
-from harness.jobs.invocation import Invocation
+from harness.jobs.invocation import CURRENT_INVOCATION
 from harness.jobs.options.option import warn_once
 from harness.jobs.sending import is_dual_write
 from harness.runtime import JobBase
+from harness.transaction.misuse.threads import find_thread_context
 
 
-def reject_own_id(task: JobBase, task_id: JobId, running: Invocation) -> None:
-    """Raise `UsageError` if a job sends itself under its own ID."""
-    if running.task is task and normalize_id(task_id) == running.job.id:
+def reject_own_id(task: object, task_id: JobId | None) -> None:
+    """Raise `UsageError` if the running job, or a thread of it, sends that job under its own ID."""
+    if task_id is None:
+        return
+    thread = find_thread_context()
+    running = thread.get(CURRENT_INVOCATION) if thread else CURRENT_INVOCATION.get()
+    if running is not None and running.task is task and normalize_id(task_id) == running.job.id:
         raise UsageError(
-            f"{task.name} sends itself under its own ID, so that message would be a duplicate and never run. To run "
-            "the job again later, call self.retry() or raise NotReady. For a new job, use a new ID."
+            f"{running.task.name} sends itself under its own ID, so that message would be a duplicate and never run. "
+            "To run the job again later, call self.retry() or raise NotReady. For a new job, use a new ID."
         )
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from harness.core.errors import TransactionRefused
+from harness.core.errors import Cancelled, TransactionRefused
 from harness.transaction.changes import WrappedCall
 from harness.transaction.observer import get_observer
 from harness.transaction.transaction import JobTransaction
@@ -13,6 +13,7 @@ _CAUGHT = (
     "on after it, put the handler's work in `with session.begin_nested():` or Django's `atomic()`."
 )
 _NO_COMMIT = "This attempt cannot commit, because it holds the writes of an earlier call that has raised."
+_EXITS = (GeneratorExit, KeyboardInterrupt, SystemExit)
 
 
 @contextmanager
@@ -25,8 +26,9 @@ def follow_call(transaction: JobTransaction) -> Iterator[None]:
     changes.calls.append(call)
     try:
         yield
-    except Exception as error:
-        if transaction.guard.seen.statements > statements and _has_written_in_function(transaction):
+    except BaseException as error:  # a timeout arrives as a cancellation
+        may_query = not isinstance(error, _EXITS) and transaction.guard.seen.statements > statements
+        if may_query and _has_written_in_function(transaction):
             changes.note_write()
         call.left = transaction.list_unflushed() - call.found
         call.error = error
@@ -48,8 +50,18 @@ def find_caught_error(transaction: JobTransaction) -> BaseException | None:
     for call in [call for call in calls if call.error is not None]:
         calls.remove(call)
         if call.error and (call.first_write is not None or call.left & transaction.list_unflushed()):
-            if _CAUGHT not in getattr(call.error, "__notes__", ()):
-                call.error.add_note(_CAUGHT)
+            error = _as_failure(call.error)
+            if _CAUGHT not in getattr(error, "__notes__", ()):
+                error.add_note(_CAUGHT)
             transaction.guard.note_violation(TransactionRefused(_NO_COMMIT))
-            return call.error
+            return error
     return None
+
+
+def _as_failure(error: BaseException) -> BaseException:
+    """Return an error that fails only the attempt. Raising a cancellation or an exit again would end more than that."""
+    if isinstance(error, Exception | Cancelled):
+        return error
+    failure = InterruptedError(f"The handler was interrupted by {type(error).__name__}, for example for a timeout.")
+    failure.__cause__ = error
+    return failure

@@ -64,6 +64,14 @@ class Price(BaseModel):
         return amount * 100
 
 
+ROUTES = {
+    "apply_async": lambda task, job_id: task.apply_async([None], task_id=job_id),
+    "send_task": lambda task, job_id: task.app.send_task(task.name, [None], task_id=job_id),
+    "enqueue": lambda task, job_id: task.harness.enqueue(task, None, job_id=job_id),
+    "enqueue_many": lambda task, job_id: task.harness.enqueue_many([task.s(None).set(task_id=job_id)]),
+}
+
+
 def define(shop):
     job = shop.harness.job
 
@@ -73,9 +81,9 @@ def define(shop):
         return 1
 
     @job(name="poll", shared=False, bind=True)
-    def poll(self, job: Job, next_id: str | None) -> None:
+    def poll(self, job: Job, next_id: str | None, route: str = "") -> None:
         if next_id:
-            self.apply_async([None], task_id=next_id)
+            ROUTES[route](self, next_id)
 
     @job(name="log_in", shared=False)
     def log_in(login: Login | EqualById) -> None: ...
@@ -109,15 +117,23 @@ def test_option_of_enqueue_is_rejected(shop, option, send):
         getattr(shop.step, send)(kwargs={"label": "unsent"}, **option)
 
 
-def test_job_that_sends_itself_under_its_own_id_is_a_dead_letter(shop):
-    shop.poll.apply_async(["poll-1"], task_id="poll-1", ignore_result=True)
-    assert shop.wait_for_outcomes("poll-1", 1) == ["dead"]
-    assert "under its own ID" in shop.state.letter("poll-1").error_message
+@pytest.mark.parametrize("option", [{"job_id": "a"}, {"delay": 5}, {"ordering_key": "a", "task_id": "a"}])
+def test_option_of_enqueue_is_rejected_for_a_job_that_is_sent_by_name(shop, option):
+    with pytest.raises(UsageError, match=rf"only harness.enqueue\(\) supports {next(iter(option))}="):
+        shop.step.app.send_task("step", kwargs={"label": "unsent"}, **option)
 
 
-def test_job_that_sends_itself_under_a_new_id_runs_again(shop):
-    shop.poll.apply_async(["poll-3"], task_id="poll-2", ignore_result=True)
-    assert shop.wait_for_outcomes("poll-3", 1) == ["completed"]
+@pytest.mark.parametrize("route", ROUTES)
+def test_job_that_sends_itself_under_its_own_id_is_a_dead_letter(shop, route):
+    shop.poll.apply_async([route, route], task_id=route, ignore_result=True)
+    assert shop.wait_for_outcomes(route, 1) == ["dead"]
+    assert "under its own ID" in shop.state.letter(route).error_message
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_job_that_sends_itself_under_a_new_id_runs_again(shop, route):
+    shop.poll.apply_async([f"{route}-2", route], task_id=f"{route}-1", ignore_result=True)
+    assert shop.wait_for_outcomes(f"{route}-2", 1) == ["completed"]
 
 
 SHAPES = {

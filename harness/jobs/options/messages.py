@@ -8,15 +8,9 @@ from pydantic import BaseModel, ValidationError
 
 from harness.brokers.messages import TENANT
 from harness.core.errors import UsageError
-from harness.core.job_ids import normalize_task_id
+from harness.core.job_ids import normalize_task_id, reject_enqueue_options
 from harness.core.text import safe_repr
 from harness.jobs.options.values import printable
-
-_ENQUEUE_ONLY = {
-    "job_id": 'Use task_id= here, as in apply_async(args, task_id="order-1").',
-    "delay": "Use countdown= here.",
-    "ordering_key": "Use harness.enqueue(session, job.s(…), ordering_key=…).",
-}
 
 
 def describe_invalid_option(model: type[BaseModel], given: Mapping[str, Any], error: ValidationError) -> str:
@@ -32,9 +26,7 @@ def apply_job_options(task: str, options: dict[str, Any]) -> dict[str, Any]:
         UsageError: The tenant is invalid, or an option belongs to `enqueue`.
     """
     normalize_task_id(options)
-    for name, advice in _ENQUEUE_ONLY.items():
-        if options.get(name) is not None:
-            raise UsageError(f"{task}: only harness.enqueue() supports {name}=. {advice}")
+    reject_enqueue_options(task, options)
     if (tenant := options.get("tenant")) is None:
         return options
     try:

@@ -13,7 +13,7 @@ def is_lost(state: InstanceState[Any], connection: Connection) -> bool:
     session = state.session
     if session is None or (instance := state.obj()) is None:
         return False
-    if state.identity is None:
+    if state.identity is None or instance in session.deleted:
         return True
     return session.is_modified(instance) and not _is_merged(state, connection)
 
@@ -38,4 +38,5 @@ def drop_change(state: InstanceState[Any]) -> None:
     if state.identity is None:
         session.expunge(state.obj())
     else:
+        session.add(state.obj())  # undoes a delete()
         session.expire(state.obj())

@@ -144,7 +144,8 @@ class Attempt:
         write(self.session, self.id, case.name, "effect")
         if self.session is not None and case.has("send_on_commit"):
             companion.delay(case.name, f"sent by {self.id}")
-        will_retry = case.event == "self_retry" and self.number == 1  # which may not follow a commit()
+        is_retry = case.event in ("self_retry", "retry_later") and self.number == 1
+        will_retry = is_retry or case.event == "cancel_waiting"  # which may not follow a commit()
         if self.session is not None and case.has("defer_commits") and STACK.adapter != "django" and not will_retry:
             self.session.commit()
         if job and case.has("status"):

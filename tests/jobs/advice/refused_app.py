@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from sqlalchemy import create_engine, event, insert, make_url, text
 from sqlalchemy.orm import Session
 
-from harness import Job, Permanent, RetryLater
+from harness import Job, NotReady, Permanent, RetryLater
 from tests.compat.differential.catalogue import Row, Status
 from tests.jobs.advice.app import (
     AT_ONCE,
@@ -198,6 +198,22 @@ async def roll_back_and_swallow(handler, store):
         await wait(store.session.rollback())
 
 
+@wrapping
+async def decline_afterwards(handler, store):
+    await handler()
+    decline()
+
+
+@wrapping
+async def charge_quota(handler, store):
+    await store.add("quota")
+    await handler()
+
+
+def around(outer, inner):
+    return lambda function: outer(inner(function))
+
+
 class Swallows(Task):
     def __call__(self, *args, **kwargs):
         with contextlib.suppress(Permanent):
@@ -253,6 +269,52 @@ variant("swallows_in_base_class", declined_after, add_and_flush, base=Swallows)
 variant("audits_a_reader", declined_after, lambda store: store.read(), decorator=audit_and_swallow)
 variant("audits_a_writer", declined_after, add, decorator=audit_and_swallow)
 variant("rolls_back_failed_call", declined_after, add, decorator=roll_back_and_swallow)
+for outcome, outer in (("swallows", swallow), ("undoes", swallow_outside_savepoint)):
+    variant(f"{outcome}_error_of_decorator", lambda store, _: add(store), decorator=around(outer, decline_afterwards))
+    variant(f"{outcome}_write_of_decorator", declined_after, ACTIONS["read"], decorator=around(outer, charge_quota))
+variant("passes_two_decorators", lambda store, _: add(store), decorator=around(swallow, charge_quota))
+
+
+def ignore_timeout(function):
+    @functools.wraps(function)
+    async def wrapper(job):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as job_timeouts[job.id]:
+                await function(job)
+
+    return wrapper
+
+
+job_timeouts = {}
+
+
+async def time_out(job):
+    job_timeouts[job.id].reschedule(0)
+    await asyncio.Event().wait()
+
+
+async def debit(job):
+    if LAYER == "django":
+        from asgiref.sync import sync_to_async
+
+        await sync_to_async(write)(job)
+    else:
+        async with sessions.begin() as session:
+            session.add(Row(key=job.id, note="debit"))
+
+
+@harness.job(name="times_out_after_write", defer_commits=True, policy=AT_ONCE)
+@ignore_timeout
+async def times_out_after_write(job: Job):
+    await debit(job)
+    await time_out(job)
+
+
+@harness.job(name="times_out_before_write", defer_commits=True, policy=AT_ONCE)
+@ignore_timeout
+async def times_out_before_write(job: Job):
+    await time_out(job)
+    await debit(job)
 
 
 @job(decorator=repeat)
@@ -395,7 +457,8 @@ IN_HANDLER = {
 REPEATED = [
     action
     for name, action in (*IN_THREAD.items(), *IN_HANDLER.items())
-    if any(word in name for word in ("outside", "once", "immediately", "books")) or name.endswith("_with_id")
+    if any(word in name for word in ("outside", "once", "immediately", "books"))
+    or ("_id" in name and "plain" not in name)
 ]
 for name, action in IN_THREAD.items():
     variant(f"thread_{name}", repeated, action, True)
@@ -438,7 +501,22 @@ async def commits_nothing_before_retry(store, call):
 async def commits_and_waits(store, call):
     await add_and_commit(store)
     if redis.incr(f"waited:{store.key}") == 1:
-        raise RetryLater(0)
+        raise NotReady
+
+
+@job(defer_commits=True)
+async def commits_and_retries_later(store, call):
+    await add_and_commit(store)
+    raise RetryLater(0)
+
+
+@job(defer_commits=True)
+async def commits_and_retries_later_for_error(store, call):
+    await add_and_commit(store)
+    try:
+        fail_first_attempt(call)
+    except ConnectionError:
+        raise RetryLater(0) from None
 
 
 @job
@@ -468,6 +546,16 @@ async def changes_earlier_row(store, call):
 @job(base=Loads)
 async def adds_to_earlier_session(store, call):
     call.task.session.add(Row(key=store.key, note="lost"))
+
+
+@job(base=Loads)
+async def deletes_earlier_row(store, call):
+    call.task.session.delete(call.task.status)
+
+
+@job(base=Loads)
+async def deletes_merged_row(store, call):
+    await wait(store.session.delete(await wait(store.session.merge(call.task.status))))
 
 
 @job(base=Loads)
@@ -575,13 +663,7 @@ async def gives_up_writer(job: Job):
     debited = asyncio.Event()
 
     async def transfer():
-        if LAYER == "django":
-            from asgiref.sync import sync_to_async
-
-            await sync_to_async(write)(job)
-        else:
-            async with sessions.begin() as session:
-                session.add(Row(key=job.id, note="debit"))
+        await debit(job)
         debited.set()
         await fetch()
 

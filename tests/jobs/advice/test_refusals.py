@@ -120,7 +120,7 @@ def test_ignored_duplicate_that_overtakes_its_job_leaves_a_dead_letter(site):
 
 
 @each("""swallows_after_add swallows_after_flush swallows_after_savepoint swallows_after_delete swallows_after_function
-    swallows_after_send audits_a_writer""")
+    swallows_after_send audits_a_writer swallows_error_of_decorator swallows_write_of_decorator""")
 def test_decorator_that_swallows_an_error_after_a_write_fails_the_job(site, name):
     assert_dead(site, name, "permanent", "caught this error after the handler had written")
     assert count_calls(site, name) == 0
@@ -132,6 +132,16 @@ def test_other_wrapped_write_is_not_committed_either(site, name):
     assert_dead(site, name, "permanent", "caught this error after the handler had written")
 
 
+@on("django", "asyncpg")
+def test_decorator_may_ignore_its_timeout_only_before_a_write(site):
+    assert_dead(site, "times_out_after_write", "exhausted", "interrupted by CancelledError", attempts=2)
+    assert_done(site, "times_out_before_write", [])
+
+
+def test_stacked_decorators_commit_a_call_that_returns(site):
+    assert_done(site, "passes_two_decorators", ["quota", "debit"])
+
+
 def test_second_call_cannot_commit_the_writes_of_the_first(site):
     assert_done(site, "checkpoints_in_second_call", ["debit"])
 
@@ -141,7 +151,8 @@ def test_decorator_may_swallow_an_error_before_any_write(site, name):
     assert_done(site, name, [])
 
 
-@each("undoes_add undoes_flush undoes_savepoint undoes_delete undoes_function undoes_send audits_a_reader")
+@each("""undoes_add undoes_flush undoes_savepoint undoes_delete undoes_function undoes_send audits_a_reader
+    undoes_error_of_decorator undoes_write_of_decorator""")
 def test_decorator_may_log_an_error_whose_call_has_left_nothing(site, name):
     assert_done(site, name, ["logged"])
     assert (site.read_status(name), count_calls(site, name)) == ("pending", 0)
@@ -234,9 +245,14 @@ def test_send_of_a_retried_job_runs_as_often_as_it_asks(site, name, calls):
 
 
 @on("psycopg2", "asyncpg")
-@each("checkpoints_before_retry commits_nothing_before_retry commits_and_waits")
+@each("checkpoints_before_retry commits_nothing_before_retry commits_and_waits commits_and_retries_later_for_error")
 def test_retry_that_undoes_no_commit_by_surprise_is_allowed(site, name):
     assert_done(site, name, ["debit"])
+
+
+@on("psycopg2", "asyncpg")
+def test_retry_later_that_would_undo_a_commit_is_refused(site):
+    assert_dead(site, "commits_and_retries_later", "permanent", "job.checkpoint()")
 
 
 @on("psycopg2", "asyncpg")
@@ -245,7 +261,7 @@ def test_rollback_that_drops_unflushed_rows_is_refused(site):
 
 
 @on("psycopg2", "asyncpg", "url")
-@each("changes_earlier_row adds_to_earlier_session")
+@each("changes_earlier_row adds_to_earlier_session deletes_earlier_row")
 def test_change_in_a_session_of_before_start_is_refused(site, name):
     assert_dead(site, name, "permanent", "merge()")
 
@@ -255,6 +271,12 @@ def test_change_in_a_session_of_before_start_is_refused(site, name):
 def test_merged_change_is_saved(site, name):
     assert_done(site, name, [])
     assert site.read_status(name) == "done"
+
+
+@on("psycopg2", "asyncpg", "url")
+def test_merged_row_is_deleted(site):
+    assert_done(site, "deletes_merged_row", [])
+    assert site.sql("SELECT state FROM statuses WHERE key = :key", "deletes_merged_row") == []
 
 
 @each("ignores_failed_job checkpoints_after_failed_job")
