@@ -104,7 +104,7 @@ EFFECTS = _CheckedLater(
     doc='`"external"` for a handler that acts outside the database, such as charging a card. A run with an unknown '
     "outcome becomes an `outcome_unknown` dead letter instead of being repeated. It requires a `time_limit` or "
     '`atomic=False`. `"none"` declares that the work outside the transaction is safe to repeat. Both allow writes '
-    "and sends on [other connections](transactions.md#other-connections).",
+    "and sends on other connections.",
     in_use=lambda effects: bool(effects == "external"),
     check=_check_effects,
     fields=_build_external,

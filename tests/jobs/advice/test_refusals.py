@@ -138,6 +138,11 @@ def test_decorator_may_ignore_its_timeout_only_before_a_write(site):
     assert_done(site, "times_out_before_write", [])
 
 
+@on("django")
+def test_decorator_may_undo_a_call_whose_inner_decorator_raises(site):
+    assert_done(site, "undoes_error_of_decorator", ["logged"])
+
+
 def test_stacked_decorators_commit_a_call_that_returns(site):
     assert_done(site, "passes_two_decorators", ["quota", "debit"])
 
@@ -152,7 +157,7 @@ def test_decorator_may_swallow_an_error_before_any_write(site, name):
 
 
 @each("""undoes_add undoes_flush undoes_savepoint undoes_delete undoes_function undoes_send audits_a_reader
-    undoes_error_of_decorator undoes_write_of_decorator""")
+    undoes_write_of_decorator""")
 def test_decorator_may_log_an_error_whose_call_has_left_nothing(site, name):
     assert_done(site, name, ["logged"])
     assert (site.read_status(name), count_calls(site, name)) == ("pending", 0)
