@@ -712,6 +712,11 @@ async def has_callback_in_tenant_role(store, call):
     await store.execute("SET LOCAL ROLE pg_monitor")
 
 
+@job
+async def has_robust_callback(store, call):
+    store.db.transaction.on_commit(lambda: int("-".join(("private", "argument"))), robust=True)
+
+
 variant("has_slow_callback", with_callback, wait_for_test)
 
 

@@ -347,6 +347,13 @@ def test_callback_runs_under_a_role_that_may_not_claim_it(site):
     assert until(lambda: count_calls(site, name)) == 1
 
 
+@on("django")
+def test_failed_robust_callback_logs_only_its_type(site):
+    assert_done(site, "has_robust_callback", [])
+    site.worker.wait_for_log("robust on_commit callback raised ValueError")
+    assert "private-argument" not in site.worker.text()
+
+
 def test_dump_options_apply_to_an_async_job(site):
     assert_done(site, "returns_user", [])
     stored = until(lambda: site.deployment.client.get("celery-task-meta-returns_user"))
