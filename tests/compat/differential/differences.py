@@ -112,14 +112,14 @@ DOCUMENTED = (
         ("status",),
         AFTER_SUCCESS,
         CELERY,
-        "It passes `None` instead with `ignore_result`, or if the result is not JSON",
+        "A duplicate whose result is not stored calls no hook",
     ),
     Documented(
         ("keeps_status_in_receivers_for_all_tasks",),
         ("status",),
         AFTER_SUCCESS,
         CELERY,
-        "receiver for all tasks gets `None` from a duplicate",
+        "result is not stored calls no hook and no `task_success` receiver",
     ),
     Documented(
         ("leaves_value_for_hook",),
