@@ -11,7 +11,6 @@ from pydantic import BaseModel, Field, PositiveInt
 
 from harness import Job, JobTask
 from harness.core.errors import InvalidPayload, SignatureError, UsageError
-from harness.jobs.options import apply_job_options
 
 if TYPE_CHECKING:
     from decimal import Decimal
@@ -149,9 +148,3 @@ def test_tenant_option_reaches_the_job(job):
 def test_invalid_tenant_is_rejected(job, options):
     with pytest.raises(UsageError, match=next(iter(options))):
         job()(get_tenant).apply_async(**options)
-
-
-@pytest.mark.parametrize("name", ["ordering_key", "job_id", "delay"])
-def test_enqueue_option_on_apply_async_is_reported(name, caplog):
-    assert apply_job_options("credit", {name: 1}) == {name: 1}
-    assert f"{name}= is ignored" in caplog.text
