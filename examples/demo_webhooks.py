@@ -25,7 +25,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from examples.demo_kit.running import DemoError, Program, Progress, Servers, Worker, environment, open_servers
 from harness.dev.process import ServiceError
-from harness.store.dead_letters import DeadLetter, Filter
+from harness.store.dead_letter_search import Filter
+from harness.store.dead_letters import DeadLetter
 
 FILE = Path(__file__).resolve().parent / "github_ledger" / "deliveries.ndjson"
 APP = "examples.github_webhooks.app"

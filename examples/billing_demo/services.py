@@ -19,7 +19,7 @@ from sqlalchemy import create_engine, text
 from examples.billing.tests.mock_provider import Json, MockProvider, sign_event
 from examples.billing_demo.timing import RECOVERY
 from examples.demo_kit.running import ROOT, DemoError
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.dev.process import ProcessTree
 
 PROJECT = ROOT / "examples" / "billing"

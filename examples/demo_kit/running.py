@@ -20,7 +20,7 @@ from sqlalchemy import NullPool, create_engine, text
 
 from harness.brokers.postgresql import is_postgresql_url
 from harness.core.text import masked
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.dev.postgres import Postgres
 from harness.dev.process import ProcessTree
 from harness.dev.valkey import Valkey

@@ -9,8 +9,7 @@ from kombu import Exchange, Producer, Queue, binding
 
 from harness.brokers.capture import Captured
 from harness.brokers.messages import decode_payload, parse_timestamp
-from harness.brokers.properties import ROUTE as ROUTE
-from harness.brokers.properties import without_foreign_user
+from harness.brokers.properties import ROUTE, without_foreign_user
 from harness.core.message import Message
 
 #: The task name stored for a message that is not a task: a monitoring event, or one that kombu sent to `harness://`.

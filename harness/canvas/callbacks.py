@@ -44,7 +44,7 @@ from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery
 from harness.delivery.waits import wake_next
 from harness.runtime import Runtime
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 
 log = logging.getLogger("harness")
 

@@ -39,7 +39,7 @@ from redis import DataError, ResponseError  # importing a submodule first can de
 from harness.brokers import sqs
 from harness.brokers.sending import BLOCKED_FOR, publish
 from harness.core.errors import ConfigError, NoRoute, UsageError
-from harness.core.failure import is_application_file
+from harness.core.frames import is_application_file
 from harness.db.errors import causes
 
 log = logging.getLogger("harness")

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from harness.core.failure import Failure, Kind
 from harness.core.failure_records import FailureRecord
-from harness.core.state import JobState as JobState
+from harness.core.state import JobState
 
 
 class Cancellation(StrEnum):

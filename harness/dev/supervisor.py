@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from harness.brokers.postgresql import is_postgresql_url
 from harness.core.errors import ConfigError
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.dev import app_connection, flower
 from harness.dev.edits import EditWatcher, find_source_folders
 from harness.dev.environment import (

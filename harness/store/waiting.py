@@ -16,9 +16,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
 from harness.core.message import Message, count_retries
-from harness.core.state import STATES as STATES
-from harness.core.state import TIMED
-from harness.core.state import Wait as Wait
+from harness.core.state import STATES, TIMED, Wait
 from harness.core.text import clean
 from harness.schema.relay_error import IN_FLIGHT, IS_PARKED, IS_WAITER, PARKED_KIND, is_waiting_for
 from harness.schema.tables import (

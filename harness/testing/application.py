@@ -14,8 +14,9 @@ from sqlalchemy.pool import NullPool
 from harness.app import Harness
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import UsageError
-from harness.db.database import Database, with_driver
+from harness.db.database import Database
 from harness.db.statements import inspect_sql
+from harness.db.urls import with_driver
 from harness.dev.environment import has_database
 from harness.jobs.transactions import is_async
 from harness.runtime import is_job

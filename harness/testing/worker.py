@@ -22,7 +22,7 @@ from harness.core.failure import Reason
 from harness.core.job_ids import JobId, normalize_id
 from harness.core.lists import reject_string
 from harness.core.policy import Retry
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.dev.process import ProcessTree, ServiceError, format_log_tail
 from harness.store.dead_letters import DeadLetter
 from harness.store.django_tests import is_test_database, is_testing

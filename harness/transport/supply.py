@@ -6,8 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from harness.brokers.messages import mark_released
-from harness.brokers.outbox import ROUTE
-from harness.brokers.properties import select_resent
+from harness.brokers.properties import ROUTE, select_resent
 from harness.brokers.publisher import build_headers, find_missing_names
 from harness.core.failpoints import failpoint
 from harness.core.message import Message

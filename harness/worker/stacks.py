@@ -19,7 +19,7 @@ from itertools import dropwhile
 from types import FrameType
 from typing import Any
 
-from harness.core.failure import is_application_file
+from harness.core.frames import is_application_file
 from harness.core.status import Frame
 from harness.worker.spawning.inheritance import Descriptor
 

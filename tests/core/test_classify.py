@@ -19,15 +19,8 @@ from harness.core.errors import (
     TransactionRefused,
     UsageError,
 )
-from harness.core.failure import (
-    MESSAGE_BYTES,
-    TRACEBACK_BYTES,
-    ErrorMatchers,
-    Kind,
-    application_frames,
-    classify,
-    request_retry,
-)
+from harness.core.failure import MESSAGE_BYTES, TRACEBACK_BYTES, ErrorMatchers, Kind, classify, request_retry
+from harness.core.frames import application_frames
 from harness.core.validation import Signature
 
 

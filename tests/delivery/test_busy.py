@@ -16,7 +16,7 @@ from harness.db.database import Database
 from harness.delivery.job import Job
 from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.relay.leasing import Dispatch
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store

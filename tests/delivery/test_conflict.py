@@ -21,7 +21,8 @@ from harness.delivery.delivery_limit import count_delivery
 from harness.delivery.types import Delivery, External, JobSpec, Timeouts
 from harness.delivery.waits import defer_as_busy
 from harness.ops.letters.replay import discard, replay
-from harness.store.dead_letters import DeadLetter, Filter
+from harness.store.dead_letter_search import Filter
+from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
 from harness.store.store import Store

@@ -17,7 +17,8 @@ from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.ops.letters.replay import discard, replay
-from harness.store.dead_letters import DeadLetter, Filter
+from harness.store.dead_letter_search import Filter
+from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store

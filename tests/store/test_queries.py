@@ -8,7 +8,7 @@ from sqlalchemy.exc import DBAPIError
 
 from harness.db.direct import DirectSql
 from harness.schema.tables import tables_of
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.store.locks import take_lock
 from tests.rigs.dead_letters import SERVICE, arrival
 

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from harness import Harness
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 
 #: Loading that project's conftest.py would put its `shop` on the path of every worker that the tests start.
 collect_ignore = ["rehearsal/project"]

@@ -8,7 +8,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from harness import Incoming
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.testing import Completed
 
 STORED = text("SELECT count(*) FROM core.inbox")

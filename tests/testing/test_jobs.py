@@ -16,7 +16,7 @@ from harness import Harness
 from harness.core.errors import Unrecorded, UsageError
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.jobs.options.option import warn_once
 from harness.testing import jobs
 from harness.testing.clock import steady_jitter

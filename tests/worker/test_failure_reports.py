@@ -6,7 +6,7 @@ import re
 import pytest
 
 from harness import Permanent
-from harness.core.failure import application_frames
+from harness.core.frames import application_frames
 from tests.rigs.specification import broker_url, sender, worker
 from tests.rigs.workers import ROOT
 from tests.testing.conftest import app, harness, harness_app, harness_database_url

@@ -10,7 +10,7 @@ from harness import Harness
 from harness.brokers.messages import BrokerMessage
 from harness.core.ids import uuid7
 from harness.core.message import Message
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.worker.child import Reply, trace_job
 from tests.rigs.servers import Postgres
 from tests.rigs.statement_log import SEEN, app, logging_postgres, statements

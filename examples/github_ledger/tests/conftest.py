@@ -5,7 +5,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.pool import NullPool
 
 from examples.github_ledger.ledger import create_tables
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 
 
 @pytest.fixture(scope="session")

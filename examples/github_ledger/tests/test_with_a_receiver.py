@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from examples.github_ledger.ledger import Account, open_account
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.testing.worker import Worker
 
 DELIVERIES = Path(__file__).parents[1] / "deliveries.ndjson"

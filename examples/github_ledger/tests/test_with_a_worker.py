@@ -10,7 +10,7 @@ from sqlalchemy.pool import NullPool
 
 from examples.github_ledger.app import Delivery, Repository, Sender, book_activity, receive
 from examples.github_ledger.ledger import Account, Entry, open_account
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.testing.worker import Worker
 
 

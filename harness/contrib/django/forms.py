@@ -7,7 +7,7 @@ from django import forms
 from harness.core.failure import Reason
 from harness.core.state import DEAD_LETTER_STATUSES
 from harness.ops.letters.bulk import MAX_BULK
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 
 MAX_ID = 2**63 - 1
 

@@ -21,7 +21,8 @@ from harness.app import Harness
 from harness.brokers.messages import decode_arguments
 from harness.contrib.django.project import get_alias
 from harness.core.failure_records import PartialFailure
-from harness.core.status import JobState, JobStatus
+from harness.core.state import JobState
+from harness.core.status import JobStatus
 from harness.db.errors import DatabaseUnavailable
 from harness.features.status.queries import Statuses
 from harness.jobs.caller import execute

@@ -16,14 +16,14 @@ from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.failure_records import FailureRecord
 from harness.core.outcome import Dead, JobDead, JobEvent
-from harness.core.reasons import FAILED_CHORD, IS_EXPECTED, tracked_consumer
-from harness.core.reasons import VANISHED as VANISHED
+from harness.core.reasons import FAILED_CHORD, IS_EXPECTED, VANISHED, tracked_consumer
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.features.tracking.queries import Run, TrackedTasks
 from harness.features.tracking.swallowed import Swallowed
 from harness.observe import build_event
 from harness.store.audit import Action
-from harness.store.dead_letters import DeadLetter, Filter, is_withdrawn
+from harness.store.dead_letter_search import Filter
+from harness.store.dead_letters import DeadLetter, is_withdrawn
 from harness.store.fence import FenceState, Key
 from harness.store.store import Store
 

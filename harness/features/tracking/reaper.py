@@ -8,8 +8,9 @@ from sqlalchemy.orm import Session
 
 from harness.core.counts import RunCounts
 from harness.core.failure import Failure, Kind
+from harness.core.reasons import VANISHED
 from harness.db.database import Database
-from harness.features.tracking.dead_letters import VANISHED, find_dead_letters, record_failure
+from harness.features.tracking.dead_letters import find_dead_letters, record_failure
 from harness.features.tracking.queries import Run, TrackedTasks
 from harness.runtime import Runtime
 from harness.store.run_counts import SUBJECTS, WRITE, CountQueries

@@ -5,7 +5,7 @@ from typing import Any
 from celery.worker.strategy import default as default_strategy
 from kombu.utils.imports import symbol_by_name
 
-from harness.core.task_names import matches as matches
+from harness.core.task_names import matches
 from harness.runtime import Runtime, is_job
 
 #: The harness runs these tasks itself and reports their failures in other ways.

@@ -13,10 +13,7 @@ from typing import Any
 from harness.core.errors import ConfigError
 from harness.core.forks import PerProcess
 from harness.core.reprs import with_reprs
-from harness.jobs.masking import Masker as Masker
-from harness.jobs.masking import get_signature as get_signature
-from harness.jobs.masking import has_error_text as has_error_text
-from harness.jobs.masking import without_values
+from harness.jobs.masking import Masker, without_values
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow

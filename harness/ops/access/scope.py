@@ -27,8 +27,8 @@ from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 from harness.schema.tables import ALL_TENANTS
 from harness.store.audit import Action
-from harness.store.dead_letter_search import Summary
-from harness.store.dead_letters import DeadLetter, Filter
+from harness.store.dead_letter_search import Filter, Summary
+from harness.store.dead_letters import DeadLetter
 from harness.store.waiting import JobFilter
 
 #: Default time limit in seconds for a statement, and for a scan past hidden rows.

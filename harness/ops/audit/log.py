@@ -9,8 +9,9 @@ from typing import Any
 
 from harness.core.message import Message
 from harness.core.reprs import display_view
+from harness.jobs.masking import Masker
 from harness.ops.access.identity import Permission
-from harness.ops.access.masking import Masker, mask_audit_entry, present_audit_entry
+from harness.ops.access.masking import mask_audit_entry, present_audit_entry
 from harness.ops.access.scope import Collaborator
 from harness.ops.audit import seals as audit_seals
 from harness.ops.errors import NotFound, requiring_audit

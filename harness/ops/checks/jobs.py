@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from celery.app.defaults import DEFAULTS
 from kombu.utils.imports import symbol_by_name
 
+from harness.core.task_names import matches
 from harness.core.text import safe_repr
-from harness.features.tracking.selection import matches
 from harness.jobs.options.option import get_declared, is_harness_object, is_own_attribute
 from harness.jobs.options.retries import describe_ignored_delays
 from harness.ops.checks.facts import Facts

@@ -5,8 +5,9 @@ from dataclasses import asdict
 
 import click
 
+from harness.core.task_names import matches
 from harness.core.text import with_app
-from harness.features.tracking.selection import matches, tracked_tasks
+from harness.features.tracking.selection import tracked_tasks
 from harness.ops.adoption.profile import Profile
 from harness.ops.adoption.report import TaskReport, build_report, rank
 from harness.ops.cli.terminal import (

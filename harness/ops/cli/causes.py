@@ -8,8 +8,9 @@ from typing import Any
 from harness.core.durations import format_duration
 from harness.core.quoting import quote
 from harness.core.reasons import SELDOM_REPLAYED, UNSTORABLE_KEY, get_replay_flags
+from harness.core.text import short_type
 from harness.ops.cli.show import command
-from harness.ops.cli.terminal import INDENT, one_line, pluralize, short_type, width
+from harness.ops.cli.terminal import INDENT, one_line, pluralize, width
 from harness.ops.letters.cause_queries import Cause
 from harness.ops.letters.messages import MessageSummary
 

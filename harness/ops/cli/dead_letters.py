@@ -25,6 +25,7 @@ from harness.core.failure import Reason
 from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import EXCLUDED_FROM_BULK
 from harness.core.state import DEAD_LETTER_STATUSES
+from harness.core.text import short_type
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     FAILED,
@@ -44,7 +45,6 @@ from harness.ops.cli.terminal import (
     pluralize,
     rerun_command,
     reveal_option,
-    short_type,
     width,
     write_entries,
     write_json,
@@ -57,8 +57,8 @@ if TYPE_CHECKING:
     from harness.ops.letters.bulk_queries import BulkRequest
     from harness.ops.letters.replay import Result
     from harness.ops.records import ErrorGroup
-    from harness.store.dead_letter_search import Argument
-    from harness.store.dead_letters import DeadLetter, Filter
+    from harness.store.dead_letter_search import Argument, Filter
+    from harness.store.dead_letters import DeadLetter
 
 MAX_ERRORS_SHOWN = 20
 #: Dead letters per second for --stop-after, as in the console.
@@ -486,7 +486,7 @@ def _write_errors(groups: list[ErrorGroup], total: int) -> None:
 
 def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
     """Build a filter. The status defaults to pending, or to any if `ids` are given."""
-    from harness.store.dead_letters import Filter
+    from harness.store.dead_letter_search import Filter
 
     status = given["status"] or ("all" if ids else "pending_review")
     chosen = {"status": None if status == "all" else status, "arguments": given["arguments"] or ()}
@@ -524,7 +524,7 @@ def _choose(
 
 def _conflicts(admin: Admin, ids: list[int]) -> int:
     """Count the ID conflicts among these dead letters."""
-    from harness.store.dead_letters import Filter
+    from harness.store.dead_letter_search import Filter
 
     return len(admin.letters.matching_ids(Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)))
 

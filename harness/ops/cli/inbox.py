@@ -11,6 +11,7 @@ import click
 from harness.core.durations import format_duration
 from harness.core.quoting import escape, quote_positional
 from harness.core.state import STATES, Wait
+from harness.core.text import short_type
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
@@ -25,7 +26,6 @@ from harness.ops.cli.terminal import (
     json_option,
     pluralize,
     rerun_command,
-    short_type,
     until_options,
     write_entries,
     write_json,

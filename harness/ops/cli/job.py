@@ -17,7 +17,7 @@ from harness.core.failure_records import PartialFailure
 from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import is_tracked
 from harness.core.state import TIMED, Wait
-from harness.core.text import masked
+from harness.core.text import masked, short_type
 from harness.ops.admin import Admin
 from harness.ops.cli.inbox import due, format_due, list_waiting
 from harness.ops.cli.runs import run_json, write_runs
@@ -38,7 +38,6 @@ from harness.ops.cli.terminal import (
     one_line,
     pluralize,
     reveal_option,
-    short_type,
     width,
     write_json,
     write_line,

@@ -10,7 +10,7 @@ from harness.ops.admin import Admin
 from harness.ops.cli.terminal import OK, PARTIAL, one_line, pluralize, write_json, write_line
 from harness.ops.letters.bulk import Ended
 from harness.ops.letters.bulk_queries import ActState, BulkAct, BulkRequest
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 
 #: Seconds between two steps of an operation.
 STEP_EVERY = 0.2

@@ -46,7 +46,7 @@ from harness.ops.letters.edit import Form
 from harness.ops.letters.replay import Result
 from harness.ops.records import Details, JobLife, Page, to_public_entry
 from harness.schema.tables import PageCursor
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.store.heartbeats import Heartbeat
 from harness.store.waiting import JobFilter, select_kinds
 

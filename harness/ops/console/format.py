@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 
 from markupsafe import Markup
 
-from harness.core.durations import format_duration as format_duration
+from harness.core.durations import format_duration
 from harness.core.errors import UsageError
 from harness.schema.tables import PageCursor
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 
+from harness.core.durations import format_duration
 from harness.core.errors import (
     AlreadyReplayed,
     DeadLetterChanged,
@@ -21,7 +22,6 @@ from harness.core.text import pluralize
 from harness.ops.access.identity import Permission
 from harness.ops.console import job_list, limits
 from harness.ops.console.editing import build_diff, list_literals, parse_arguments
-from harness.ops.console.format import format_duration
 from harness.ops.console.letters import cause_filter, letter, letters, matching, parse_ids, parse_until
 from harness.ops.console.summaries import PROBE, find_edit
 from harness.ops.console.view import ROWS, Notice, Rendering, View
@@ -31,7 +31,8 @@ from harness.ops.jobs.rescheduling import Rescheduled
 from harness.ops.letters.bulk import MAX_BULK, FewerLeft
 from harness.ops.letters.bulk_queries import BulkRequest
 from harness.ops.letters.replay import Result, check_reason
-from harness.store.dead_letters import Destination, Filter
+from harness.store.dead_letter_search import Filter
+from harness.store.dead_letters import Destination
 from harness.store.pauses import What
 
 Form = Mapping[str, str]

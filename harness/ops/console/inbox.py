@@ -6,15 +6,16 @@ from typing import Any
 
 from markupsafe import Markup
 
+from harness.core.durations import format_duration
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
 from harness.core.state import TIMED, Wait
 from harness.core.text import pluralize
-from harness.ops.console.format import build_url, format_duration
+from harness.ops.console.format import build_url
 from harness.ops.console.letters import UNTIL, first_line
 from harness.ops.console.view import ROWS, Rendering, View
 from harness.ops.console.waits import LABELS, describe_waiting, format_count
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.store.pauses import Pause, What
 from harness.store.waiting import MAX_COUNTED, WaitCount
 

@@ -23,7 +23,7 @@ from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow
 from harness.ops.jobs.runs import explain_arguments
 from harness.ops.jobs.timeline import STEERING, HistoryState
 from harness.ops.records import JobLife
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 
 #: Maximum number of related dead letters, and of related waiting jobs.
 MAX_RELATED = 20

@@ -11,7 +11,8 @@ from typing import Any
 
 from harness.core.durations import coerce_duration, reject_months
 from harness.core.errors import UsageError
-from harness.core.failure import Reason, application_frames
+from harness.core.failure import Reason
+from harness.core.frames import application_frames
 from harness.core.message import find_attachments
 from harness.core.reasons import (
     ADVICE,
@@ -54,7 +55,7 @@ from harness.ops.letters.queues import ReplayQueues
 from harness.ops.letters.reading import MAX_COUNT
 from harness.ops.letters.retry_reading import RetryReader
 from harness.ops.records import Details, Page, Row
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 
 #: Choices of the "since" filter, in seconds.
 SINCE = {"3600": "Last hour", "86400": "Last 24 hours", "604800": "Last 7 days"}

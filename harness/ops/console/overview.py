@@ -11,6 +11,7 @@ from typing import Any
 from markupsafe import Markup
 
 from harness.brokers.postgresql import is_postgresql
+from harness.core.durations import format_duration
 from harness.core.failure import Reason
 from harness.core.state import Wait
 from harness.core.text import pluralize
@@ -18,7 +19,7 @@ from harness.ops.alerts.alert import NO_WORKER
 from harness.ops.alerts.alerter import ALERTING
 from harness.ops.alerts.explanations import is_named
 from harness.ops.console.activity import build_activity
-from harness.ops.console.format import build_url, format_duration, truncate
+from harness.ops.console.format import build_url, truncate
 from harness.ops.console.letters import advise, first_line, get_title
 from harness.ops.console.summaries import StatusLabel, get_cause_status, is_urgent
 from harness.ops.console.view import Rendering, View
@@ -26,7 +27,7 @@ from harness.ops.console.waits import format_count, get_error
 from harness.ops.jobs.workers import WorkerStatus
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.letters.messages import CauseMessages
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
 from harness.store.waiting import MAX_COUNTED, RETRY_WAITS, JobFilter
 from harness.worker.queues import QueueState

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from harness.core.durations import format_duration
 from harness.features.history.values import INDEXED_PREFIX
-from harness.ops.console.format import format_duration
 from harness.ops.console.letters import build_row
 from harness.ops.console.runs import search_runs
 from harness.ops.console.view import ROWS, Rendering, View

@@ -10,7 +10,7 @@ from typing import Any
 from markupsafe import Markup
 
 from harness.brokers.outbox import AHEAD_OF_ETA
-from harness.core.durations import format_seconds
+from harness.core.durations import format_duration, format_seconds
 from harness.core.failure import Reason
 from harness.core.ids import idempotency_key
 from harness.core.reasons import (
@@ -31,7 +31,7 @@ from harness.core.state import STATES, TIMED, Blocker, CurrentState, Wait
 from harness.core.text import pluralize
 from harness.ops.alerts.expected import is_routine
 from harness.ops.console.advice import name_fields
-from harness.ops.console.format import TimeFormatter, format_duration, number
+from harness.ops.console.format import TimeFormatter, number
 from harness.ops.jobs.lookup import CONTINUED
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, has_completed, is_confirmed, was_edited
 from harness.ops.jobs.unfinished import UnfinishedTask

@@ -15,7 +15,7 @@ from jinja2.runtime import Context
 from markupsafe import Markup
 
 from harness.canvas.builtins import BUILTIN_JOBS
-from harness.core.durations import format_seconds
+from harness.core.durations import format_duration, format_seconds
 from harness.core.text import format_rate, format_share, pluralize, with_app
 from harness.jobs.masking import get_signature
 from harness.ops.access.identity import Permission
@@ -268,7 +268,7 @@ def templates() -> Environment:
     )
     made.filters |= {
         "number": formats.number,
-        "duration": lambda seconds: "–" if seconds is None else formats.format_duration(seconds),
+        "duration": lambda seconds: "–" if seconds is None else format_duration(seconds),
         "measured": format_seconds,
         "rate": format_rate,
         "share": format_share,

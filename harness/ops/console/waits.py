@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from harness.core.durations import format_duration
 from harness.core.state import WAIT_NAMES, Wait
-from harness.ops.console.format import format_duration, number, truncate
+from harness.ops.console.format import number, truncate
 from harness.store.waiting import MAX_COUNTED
 
 

@@ -19,7 +19,8 @@ from harness.core.failure import Reason
 from harness.core.message import job_key
 from harness.core.outcome import Dead, Events
 from harness.core.quoting import escape, quote_positional
-from harness.core.status import Cancellation, JobState, JobStatus, build_cancellation_failure
+from harness.core.state import JobState
+from harness.core.status import Cancellation, JobStatus, build_cancellation_failure
 from harness.core.text import bounded
 from harness.db.database import Database
 from harness.db.direct import DirectSql

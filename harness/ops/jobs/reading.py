@@ -14,8 +14,9 @@ from harness.core.reasons import tracked_consumer
 from harness.core.redaction import mask_by_name
 from harness.core.state import Blocker, Wait
 from harness.features.sources.queries import ReceivedMessages
+from harness.jobs.masking import Masker, get_signature, has_error_text
 from harness.ops.access.identity import Permission
-from harness.ops.access.masking import Masker, get_signature, has_error_text, mask_dead_letter, mask_inbox_row
+from harness.ops.access.masking import mask_dead_letter, mask_inbox_row
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
 from harness.ops.jobs.running import RunningJob, RunningJobs
@@ -25,8 +26,7 @@ from harness.ops.jobs.timeline import STEERING, HistoryState, JobHistory, Step, 
 from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.records import JobLife, Row
 from harness.schema.tables import PageCursor
-from harness.store.dead_letter_search import Summary
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter, Summary
 from harness.store.key_locks import HeldKey
 from harness.store.waiting import JobFilter, WaitCount
 from harness.worker.queues import get_caps

@@ -17,7 +17,8 @@ from sqlalchemy.orm import Session
 from harness.brokers.messages import TENANT, header_string
 from harness.core.errors import Refused
 from harness.core.redaction import mask_text
-from harness.core.status import JobState, Progress
+from harness.core.state import JobState
+from harness.core.status import Progress
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound

@@ -10,8 +10,8 @@ from harness.canvas.step import first_result
 from harness.core.errors import UsageError
 from harness.core.message import job_key
 from harness.core.reasons import count_attempts
-from harness.core.state import WAIT_NAMES, CurrentState, Wait
-from harness.core.status import JobState, JobStatus, Progress
+from harness.core.state import WAIT_NAMES, CurrentState, JobState, Wait
+from harness.core.status import JobStatus, Progress
 from harness.db.database import call_reconnecting
 from harness.features.status.queries import STATUS_COLUMNS
 from harness.features.unique.queries import Merged, UniqueJobs

@@ -22,7 +22,6 @@ from harness.core.task_names import ALERT, SEAL
 from harness.core.totals import BEAT_ENTRY, RUN_NOW
 from harness.jobs.enqueue import enqueue
 from harness.ops.alerts.missed import WatchedEntries
-from harness.ops.jobs.cancel import NotInInbox as NotInInbox
 from harness.ops.jobs.cancel import cancel_waiting
 from harness.ops.jobs.rescheduling import reschedule
 from harness.ops.jobs.schedule import describe, read_declared, read_stored

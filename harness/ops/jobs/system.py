@@ -24,7 +24,7 @@ from harness.runtime import Runtime
 from harness.schema.sequences import advance, read_sequences
 from harness.schema.tables import SLOT, outbox_service
 from harness.store.activity import Activity
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.store.heartbeats import Heartbeat
 from harness.store.run_counts import KEEP_MINUTES, MERGED, CountQueries, TaskStats, round_down
 from harness.worker.queues import (

@@ -9,7 +9,8 @@ from typing import Any
 from harness.core.errors import Refused
 from harness.core.quoting import escape
 from harness.core.reasons import tracked_consumer
-from harness.core.status import Cancellation, JobState, JobStatus
+from harness.core.state import JobState
+from harness.core.status import Cancellation, JobStatus
 from harness.core.text import bounded
 from harness.ops.access.identity import Identity
 from harness.ops.access.scope import Scope

@@ -14,7 +14,7 @@ from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.letters.replay import check_no_effect
 from harness.ops.letters.retry_reading import RetryReader
 from harness.store.audit import Action
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 
 
 class BulkOperations(Collaborator):

@@ -26,7 +26,7 @@ from harness.ops.letters.reading import MAX_COUNT, DeadLetterReader
 from harness.ops.letters.retry_reading import RetryReader
 from harness.ops.records import Row
 from harness.schema.tables import SLOT
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.store.store import Store
 
 #: Lag in seconds after which the reader updates the counters itself.

@@ -13,8 +13,9 @@ from typing import Any, Literal, Unpack
 from weakref import WeakSet
 
 from harness.core.errors import NoSuchDeadLetter
+from harness.jobs.masking import Masker
 from harness.ops.access.identity import HIGHEST, Identity, Permission
-from harness.ops.access.masking import Masker, import_task_modules
+from harness.ops.access.masking import import_task_modules
 from harness.ops.access.scope import Scope
 from harness.ops.errors import NotFound
 from harness.ops.letters.actions import DeadLetterReview

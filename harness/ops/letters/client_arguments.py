@@ -14,7 +14,7 @@ from harness.core.job_ids import JobId, normalize_id
 from harness.core.message import job_key
 from harness.core.state import DEAD_LETTER_STATUSES
 from harness.core.text import clean, safe_repr
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 
 #: The largest ID, limit or offset. The sum of two still fits PostgreSQL's bigint.
 _LARGEST = 2**62 - 1

@@ -8,8 +8,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.letters.large_messages import search_messages
 from harness.ops.letters.reading import DeadLetterReader
-from harness.store.dead_letter_search import Summary
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter, Summary
 
 #: Matches that are read and masked at a time.
 BATCH = 500

@@ -7,11 +7,11 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.messages import decode_payload
 from harness.core.message import Message, jsonable
-from harness.ops.access.masking import Masker, get_signature
+from harness.jobs.masking import Masker, get_signature
 from harness.ops.access.scope import Scope
 from harness.runtime import is_job
-from harness.store.dead_letter_search import Argument
-from harness.store.dead_letters import DeadLetter, Filter
+from harness.store.dead_letter_search import Argument, Filter
+from harness.store.dead_letters import DeadLetter
 
 
 def search_messages(scope: Scope, session: Session, which: Filter) -> Filter:

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.reasons import is_tracked
 from harness.store.activity import Activity
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.store.store import Store
 
 #: The most queues that a sentence names.

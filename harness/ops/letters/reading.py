@@ -31,14 +31,9 @@ from harness.core.reasons import (
     get_replay_warning,
 )
 from harness.core.redaction import mask_by_name
+from harness.jobs.masking import Masker
 from harness.ops.access.identity import Permission
-from harness.ops.access.masking import (
-    Masker,
-    mask_dead_letter,
-    present_audit_entry,
-    unmasked_dead_letter,
-    without_payload,
-)
+from harness.ops.access.masking import mask_dead_letter, present_audit_entry, unmasked_dead_letter, without_payload
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound
 from harness.ops.letters.edit import Form, build_form
@@ -49,8 +44,8 @@ from harness.ops.letters.time_limits import has_raised_limits
 from harness.ops.records import Details, ErrorGroup, Page, Row
 from harness.runtime import is_job
 from harness.store.audit import Action
-from harness.store.dead_letter_search import Summary
-from harness.store.dead_letters import DeadLetter, Filter
+from harness.store.dead_letter_search import Filter, Summary
+from harness.store.dead_letters import DeadLetter
 
 #: Maximum number of rows that a list counts, and the size of the window in which it resolves levels.
 MAX_COUNT = 1000

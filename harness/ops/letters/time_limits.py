@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.store.store import Store
 
 #: Celery's header of the hard and the soft limit. PostgreSQL cannot parse all stored headers, which may contain NUL.

@@ -22,7 +22,8 @@ from harness.ops.lost_runs import add_to_history
 from harness.ops.maintenance.actions import run_prune, run_scheduled_sweep, run_sweep
 from harness.ops.maintenance.outages import Counts, ScheduledRuns, retry_during_outage
 from harness.runtime import Runtime
-from harness.store.dead_letters import Destination, Filter
+from harness.store.dead_letter_search import Filter
+from harness.store.dead_letters import Destination
 from harness.store.heartbeats import BEAT, HeartbeatSender
 
 log = logging.getLogger("harness")

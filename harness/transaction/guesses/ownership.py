@@ -13,7 +13,7 @@ from typing import Any
 
 from sqlalchemy.orm import InstanceState, Session
 
-from harness.core.failure import is_application_file
+from harness.core.frames import is_application_file
 
 #: The top-level packages that define async jobs. They are the application's even if they are installed.
 JOB_PACKAGES: set[str] = set()

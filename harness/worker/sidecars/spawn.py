@@ -22,7 +22,7 @@ from celery import signals
 from celery.app.utils import find_app
 from kombu.serialization import registry
 
-from harness.core.failure import is_application_file
+from harness.core.frames import is_application_file
 from harness.db.sockets import identify, open_connections
 from harness.observe import get_sentry_client
 from harness.runtime import Runtime

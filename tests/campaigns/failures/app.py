@@ -27,8 +27,8 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job, Policy, backoff
-from harness.db.database import with_driver
 from harness.db.errors import is_unavailable
+from harness.db.urls import with_driver
 from harness.features.bundles import bundler as bundles
 from harness.features.bundles.child import run_bundle
 

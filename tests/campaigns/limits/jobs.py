@@ -16,7 +16,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness import Job, Limit, Unique
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from tests.campaigns.limits.plan import BURST, RATE, SLOTS
 from tests.rigs.apps.standard import effect, harness, quick
 

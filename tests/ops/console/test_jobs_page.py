@@ -6,11 +6,12 @@ from urllib.parse import quote
 import pytest
 from sqlalchemy import text
 
+from harness.core.state import STATES, Wait
 from harness.ops.access.identity import Permission
 from harness.ops.metrics.health import check_health
 from harness.schema.relay_error import HELD_BY_TRANSACTION, PAUSED, RELEASED, WAITS_FOR, WAITS_ITS_TURN
 from harness.store.activity import Activity
-from harness.store.waiting import STATES, JobFilter, Wait
+from harness.store.waiting import JobFilter
 from harness.worker.queues import QueueStats
 from tests.rigs.dead_letters import SERVICE
 from tests.rigs.waiting_jobs import BEHIND_A_BACKLOG, HOUR, add, add_to_outbox, set_aside

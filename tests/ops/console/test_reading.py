@@ -15,7 +15,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.errors import Forbidden, NotFound
 from harness.ops.letters import reading as reading
 from harness.ops.letters.causes import CauseReader, count_causes
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from tests.ops.console.conftest import EVERYTHING, Console
 from tests.rigs.dead_letters import SERVICE, Place
 

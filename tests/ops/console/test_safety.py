@@ -14,7 +14,7 @@ from harness.ops.console import inbox, system
 from harness.ops.errors import Forbidden
 from harness.ops.letters import reading as letters
 from harness.ops.letters.causes import count_causes
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from harness.worker.queues import QueueStats
 from tests.rigs.dead_letters import SERVICE, arrival
 

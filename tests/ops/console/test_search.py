@@ -3,7 +3,7 @@
 from harness.ops.access.identity import Permission
 from harness.ops.letters.causes import count_causes
 from harness.store import search
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from tests.rigs.dead_letters import SERVICE
 
 ERRORS = ("Ledger 7 is LOCKED", "100% of a_b\\c", "账本已锁定", "abc bcd", "abcd", "it's\nlate", "")

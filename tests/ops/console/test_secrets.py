@@ -25,9 +25,9 @@ from harness.core.message import Message, build_view, jsonable
 from harness.core.outcome import Dead
 from harness.core.redaction import MASK, build_scrubber, mask_by_hint, mask_by_name, mask_by_repr
 from harness.core.reprs import with_reprs
+from harness.jobs.masking import Masker
 from harness.observe import build_event, send_to_sentry
 from harness.ops.access.identity import Permission
-from harness.ops.access.masking import Masker
 from harness.ops.jobs.running import RunningJob
 from harness.ops.letters.causes import count_causes
 from tests.ops.cli.conftest import Shell

@@ -19,7 +19,7 @@ from harness.core.reasons import ADVICE
 from harness.ops.access.identity import HIGHEST, Identity, Permission
 from harness.ops.admin import Admin
 from harness.ops.letters.bulk_queries import BulkRequest
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from tests.ops.cli.conftest import Shell
 from tests.ops.letters import deployed_app
 from tests.rigs.forked import Forked

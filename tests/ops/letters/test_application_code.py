@@ -10,7 +10,7 @@ from harness import Harness
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.ops.letters.bulk_queries import BulkRequest
-from harness.store.dead_letters import Filter
+from harness.store.dead_letter_search import Filter
 from tests.rigs.workers import ForkedWorker, until
 
 

@@ -12,7 +12,7 @@ from sqlalchemy import create_engine, event
 
 from harness import Harness
 from harness.core.totals import BEAT_ENTRY
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from harness.ops.maintenance import outages, tasks
 from harness.transaction.sqlalchemy.app_connections import EngineConnections
 from tests.features.tracking.shop import Shop

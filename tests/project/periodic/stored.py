@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from harness.brokers.outbox import ROUTE
+from harness.brokers.properties import ROUTE
 from harness.schema.relay_error import PAUSED, WAITS_FOR, WAITS_ITS_TURN
 from harness.schema.tables import outbox_service
 from harness.store.holders import SLOT

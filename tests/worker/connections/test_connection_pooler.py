@@ -8,7 +8,7 @@ from celery import Celery
 from sqlalchemy import create_engine, text
 from sqlalchemy.pool import NullPool
 
-from harness.db.database import with_driver
+from harness.db.urls import with_driver
 from tests.canvas.helpers import new, replay
 from tests.rigs.pgbouncer import PgBouncer
 from tests.rigs.pooler import pooled

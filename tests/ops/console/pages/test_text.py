@@ -12,6 +12,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from harness.core.durations import format_duration
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE, tracked_consumer
 from harness.core.state import Blocker, CurrentState, Wait
@@ -25,7 +26,6 @@ from harness.ops.console.format import (
     body_text,
     build_url,
     describe_chart,
-    format_duration,
     in_one_line,
     number,
     parse_zone,
