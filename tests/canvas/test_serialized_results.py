@@ -45,10 +45,10 @@ def test_chain_whose_result_is_lost_in_a_crash_leaves_one_dead_letter(shop, firs
     assert (shop.notes(first), shop.notes(f"after-{first}")) == (["divided"], [])
 
 
-def test_chain_whose_handler_raises_after_its_commit_leaves_one_dead_letter(shop, first):
+def test_chain_whose_handler_raises_after_its_commit_records_that_and_its_unsent_step(shop, first):
     send_chain(shop, shop.raise_after_commit, first)
-    until(lambda: list_letters(shop, first) and shop.state.settled(first), 60)
-    assert len(list_letters(shop, first)) == 1
+    until(lambda: len(list_letters(shop, first)) > 1 and shop.state.settled(first), 60)
+    assert sorted("failed after job.commit()" in text for text in list_letters(shop, first)) == [False, True]
 
 
 def test_immutable_callback_is_sent_after_a_crash_without_a_dead_letter(shop, first):

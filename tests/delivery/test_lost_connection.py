@@ -58,6 +58,17 @@ def run(db: Database, calls: Calls, delivery: Delivery = FRESH, hold_timeout=Non
     return deliver(db, STORE, delivery, SPEC, [], {}, calls, LIMITS, hold_timeout=hold_timeout)
 
 
+def run_until_dead(db: Database, calls: Calls) -> Outcome:
+    """Deliver the job again each time that a lost connection has rescheduled it, which uses no attempt."""
+    outcome = run(db, calls)
+    for number in range(1, LIMITS.max_deliveries):
+        assert (type(outcome), outcome.spends_attempt, calls.count) == (Deferred, False, number)
+        with db.begin() as session:
+            [row] = Dispatch(STORE.inbox).lease(session, "s", limit=10, lease=60.0, longest=60.0)
+        outcome = run(db, calls, Delivery(row.arrival, row.generation, row.dispatches, relay_consumer=row.consumer))
+    return outcome
+
+
 def trigger_at_commit(db: Database, code: str) -> None:
     """Make writes to `effects` fail at COMMIT."""
     with db.begin() as session:
@@ -152,7 +163,7 @@ def test_repeated_connection_loss_becomes_a_dead_letter(db: Database, database: 
             session.execute(text("SELECT 1"))
 
     calls = Calls(then)
-    outcome = run(db, calls)
+    outcome = run_until_dead(db, calls)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count) == (Reason.crashed, LIMITS.max_deliveries)
     assert "terminating connection due to administrator command" in outcome.failure.message
@@ -173,14 +184,14 @@ def test_failure_to_record_outcome_does_not_rerun_job(db: Database, monkeypatch:
 
     monkeypatch.setattr("harness.delivery.executor.record_failure", away_at_first)
     calls = Calls(waits_too_long)
-    outcome = run(db, calls)
+    outcome = run_until_dead(db, calls)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count, failed) == (Reason.crashed, LIMITS.max_deliveries, [True])
 
 
 def test_repeated_idle_timeout_becomes_a_dead_letter(db):
     calls = Calls(waits_too_long)
-    outcome = run(db, calls)
+    outcome = run_until_dead(db, calls)
     assert (outcome.reason, calls.count) == (Reason.crashed, LIMITS.max_deliveries)
     assert "terminating connection due to idle-in-transaction timeout" in outcome.failure.message
 

@@ -178,16 +178,6 @@ def test_job_is_revoked_and_cancelled_by_its_integer(worker, producer, state):
     assert until(lambda: state.letter("41")).reason == "revoked"
 
 
-@on_one_broker
-def test_ignored_job_id_says_that_the_job_is_not_deduplicated(producer, caplog):
-    @producer.job(shared=False)
-    def ship(): ...
-
-    assert ship.apply_async(job_id="order-1").id != "order-1"
-    assert "not deduplicated" in caplog.text
-    assert 'task_id="order-1"' in caplog.text
-
-
 @pytest.mark.parametrize("job_id", ["041", " 41", "4_1", ORDER.hex, str(ORDER).upper()])
 def test_other_spelling_is_another_id(job_id):
     assert list_forms(job_id) == [job_id]

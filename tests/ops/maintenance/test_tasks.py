@@ -44,7 +44,7 @@ def run(app: Celery, name: str, *args: Any, **kwargs: Any) -> Any:
 def test_prune(place: Place, app: Celery) -> None:
     place.done("a")
     place.run("UPDATE core.processed_jobs SET processed_at = now() - interval '8 days'")
-    assert run(app, "harness.prune") == {"fences": 1, "dead_letters": 0, "letters": 0, "failed": 0}
+    assert run(app, "harness.prune") == {"fences": 1, "dead_letters": 0, "failed": 0}
 
 
 def test_sweep(place: Place, app: Celery) -> None:
