@@ -21,6 +21,8 @@ def test_every_reason_has_advice_and_complete_commands(place: Place, shell: Shel
     advice = get_advice(shell, letter_id)
     assert ADVICE[reason].do in advice
     confirmation = " --rerun-finished" if reason is Reason.swallowed else ""
+    if reason in (Reason.outcome_unknown, Reason.too_old):
+        confirmation = ' --no-effect --note "EVIDENCE"'
     assert f"celery -A yourapp harness dead-letters replay {letter_id}{confirmation}\n" in advice
     assert f"celery -A yourapp harness dead-letters discard {letter_id} --note" in advice
     explained = " ".join(shell("explain", reason).stdout.split())

@@ -88,6 +88,7 @@ def test_discard_task_takes_ids(place: Place, app: Celery) -> None:
     with pytest.raises(ReasonMissing):
         run(app, "harness.discard", [letter_id], reason=" ")
     counts = run(app, "harness.discard", letter_ids=[letter_id, 0], reason="a test order", actor="ann")
+    assert "has no dead letter 0" in counts.pop("errors")["0"]
     assert counts == {"discarded": 1, "resolved": 0, "refused": 1, "failed": 0}
     assert place.audit(letter_id) == [("discarded", "ann", "a test order")]
 
