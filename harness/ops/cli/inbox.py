@@ -102,14 +102,14 @@ def inbox(ctx: click.Context, /, limit: int, blocked: bool, as_json: bool, **giv
     The "due" column shows:
 
     \b
-    now, in 5m               when it is due to go to a worker
-    sent, again in 5m        queued or running; republished then if it has no outcome
+    now, in 5 min            when it is due to go to a worker
+    sent, again in 5 min     queued or running; republished then if it has no outcome
     running                  a lease or a worker's report shows that it runs
     claimed, until 03:12:44  running outside a transaction; its claim expires then (UTC)
-    not ready, again in 5m   its handler raised NotReady
+    not ready, again in 5 s  its handler raised NotReady
     held                     waiting for a lock, a limit or a unique key
     paused                   its task, queue, tenant or ordering key is paused
-    stuck, again in 5m       the broker did not accept it
+    stuck, again in 5 min    the broker did not accept it
     waiting for its turn     behind an older job or dead letter with its ordering key
 
     "relay error" is why publishing failed. "last error" is from the latest attempt; --json includes the traceback.

@@ -30,8 +30,8 @@ def shell(database):
         yield shell
 
 
-def test_oldest_revision_adds_the_table_that_identifies_it(database):
-    known, query = revisions.revisions(), f"SELECT to_regclass('core.{revisions.OLDEST_FUNCTION}') IS NOT NULL"
+def test_oldest_revision_adds_the_function_that_identifies_it(database):
+    known, query = revisions.revisions(), f"SELECT to_regproc('core.{revisions.OLDEST_FUNCTION}') IS NOT NULL"
     downgrade(database, revision=revisions.OLDEST)
     assert run_sql(database, query) == [(True,)]
     downgrade(database, revision=known[known.index(revisions.OLDEST) - 1])

@@ -45,7 +45,7 @@ def test_status_shows_queues_workers_and_running_jobs(place, shell, monkeypatch)
 
     *tables, totals = shell("status").stdout.split("\n\n")
     queue_rows, worker_rows, running_rows = ([row.split() for row in table.splitlines()[1:]] for table in tables)
-    assert queue_rows == [["mail", "3", "-", "0", "no", "worker"], ["payments", "12", "4s", "1", "-"]]
+    assert queue_rows == [["mail", "3", "-", "0", "no", "worker"], ["payments", "12", "4", "s", "1", "-"]]
     assert worker_rows == [["billing-1", "1/4", "payments"]]
     assert [row[:3] for row in running_rows] == [["order-7", "pay", "billing-1"]]
     assert totals.startswith("1 running;")
