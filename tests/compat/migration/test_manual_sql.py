@@ -61,8 +61,8 @@ def test_sql_is_generated_without_a_database() -> None:
 def test_check_reports_the_schema_status(empty_database: str) -> None:
     shell = Shell(empty_database)
     release = {"schema": "core", "before": None, "newest": KNOWN[-1], "oldest": revisions.OLDEST}
-    assert shell.json("migrate", "--check", code=1) == release | {"current": None, "after": None, "status": "missing"}
-    assert shell.json("migrate") == release | {"current": KNOWN[-1], "after": KNOWN[-1], "status": "up_to_date"}
+    assert shell.json("migrate", "--check", code=1) == release | {"current": None, "status": "missing"}
+    assert shell.json("migrate") == release | {"current": KNOWN[-1], "status": "up_to_date"}
     assert shell.json("migrate", "--check")["status"] == "up_to_date"
     shell.close()
 
