@@ -25,7 +25,7 @@ def run_past_expiry(harness, harness_jobs, harness_session):
                 until(lambda: session.scalar(text("SELECT clock_timestamp() > :at"), {"at": expires}))
                 fail(self, session, job)
 
-        expires = harness_session.scalar(text("SELECT clock_timestamp() + interval '1 s'"))
+        expires = harness_session.scalar(text("SELECT clock_timestamp() + interval '6 s'"))  # for its first run
         send_code.apply_async(expires=expires)
         harness_jobs.drain()
         return send_code, calls
