@@ -97,8 +97,9 @@ class Program(ProcessTree):
     def _take(self, text: str) -> None:
         # The supervisor prints the link itself, unless it has given up waiting for it.
         is_repeated = text.startswith("sign in once with ") and self._buffer is not None
-        # The supervisor has imported the app too, and has logged the same warnings.
-        if not (is_repeated or text in logged_warnings or _ROUTINE_LINE.search(text)):
+        # The supervisor has imported the app too, and has logged the warnings that a worker's checks repeat.
+        is_logged = any(warning in text for warning in logged_warnings)
+        if not (is_repeated or is_logged or _ROUTINE_LINE.search(text)):
             self._write(text)
         if self._mark and not self.ready.is_set() and (found := self._mark.search(text)):
             self.captured = found[1] if found.groups() else ""
