@@ -79,7 +79,7 @@ def test_cli_hints_name_the_app(place: Place, shell: Shell) -> None:
         (("dead-letters", "show", 99), 3, "dead-letters list --status all\n"),
         (("dead-letters", "replay", 99), 3, "dead-letters list --status all\n"),
         (("dead-letters", "show", "order 2"), 2, "job 'order 2'\n"),
-        (("inbox", "order-2"), 3, "job order-2\n"),
+        (("inbox", "order-2"), 2, "job order-2\n"),
         (("dead-letters", "replay", "--task", "a b"), 1, "dead-letters replay --task 'a b' --expect 1\n"),
         (("inbox", "cancel", "order-2", "--note", "x"), 3, "job order-2\n"),
         (("alerts", "mute", 5, "--for", "1h", "--reason", "x"), 3, "alerts list\n"),

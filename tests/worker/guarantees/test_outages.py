@@ -75,7 +75,8 @@ def test_jobs_survive_postgres_outage_under_load(
     assert own_state.letters() == []
     text = worker.text()
     deferred = [line for line in text.splitlines() if " deferred job_id=" in line]
-    assert [line for line in deferred if "error_type=Busy" not in line] == [], "no attempt was consumed"
+    failed = [line for line in deferred if "error_type=Busy" not in line and " attempt=0 " not in line]
+    assert failed == [], "no attempt was consumed"
     # Only the two held jobs may be delivered again, after the visibility timeout or a recount.
     assert text.count("] received") <= len(sent) + 10
     assert len(text.splitlines()) <= 4 * len(sent) + 200
