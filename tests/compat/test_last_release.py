@@ -15,7 +15,9 @@ from tests.compat.migration.releases import LAST, NoRelease, released
 from tests.rigs.workers import ROOT
 
 #: A test of the last release that a deliberate break fails -> words of that break's entry in the changelog.
-BREAKS: dict[str, str] = {}
+BREAKS = {
+    "tests/project/docs/test_tutorial.py::test_jobs_in_five_minutes_works_step_by_step": "The CLI prints durations as",
+}
 #: What is taken from the release. Everything else is today's.
 FROM_RELEASE = ("docs", "README.md", "examples", "tests/project/docs", "tests/project/examples")
 CURRENT = ("harness", "alembic", "tests", "pytest_job_harness.py", "pyproject.toml")

@@ -75,6 +75,6 @@ def name(page: Path) -> str:
 def normalize(text: str) -> str:
     """Remove the parts of `text` that vary between runs: times, numbers, IDs and column widths."""
     text = re.sub(r"\b[0-9a-f]{16}\b", "HEX", text)
-    text = re.sub(r"\b(\d+[dhms] ?)+", "SPAN ", text)
+    text = re.sub(r"\b(\d+ (days?|h|min|s)\b ?)+", "SPAN ", text)
     text = re.sub(r"\d+", "N", text)
     return "\n".join(" ".join(line.split()) for line in text.strip().splitlines())
