@@ -12,7 +12,7 @@ _POOLS = {"prefork", "solo", "thread"}
 
 @dataclass(frozen=True, slots=True)
 class Suggestion:
-    """What to do next with a task.
+    """The next adoption step for a task.
 
     Attributes:
         action: One line, which is printed for each task.

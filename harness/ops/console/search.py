@@ -21,7 +21,7 @@ from harness.settings import Settings
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """What a search has found. `unseen` says what it left out, and `rejection` why the history refused it."""
+    """Search results. `unseen` describes the omitted rows, and `rejection` why the history refused the search."""
 
     words: str
     waiting: list[dict[str, Any]] = field(default_factory=list)

@@ -61,7 +61,7 @@ class _Change(NamedTuple):
 
 
 class _Differences(NamedTuple):
-    """What the handler has changed in a recording: what can be restored, and the names of what cannot."""
+    """The changes since a recording: the restorable values, and the names of the others."""
 
     changes: list[_Change]
     fields: list[str]
@@ -204,7 +204,7 @@ class _Recording:
 
 
 class _Contents:
-    """What some objects hold now. Checking that is far cheaper than recording them again."""
+    """The current contents of some objects. Comparing them is far cheaper than recording them again."""
 
     def __init__(self, objects: Iterable[Any], slots: list[tuple[Any, str]]) -> None:
         self._objects = list(objects)

@@ -1,4 +1,4 @@
-"""What a profile counts, and how it reaches PostgreSQL."""
+"""A profile's counts and their storage in PostgreSQL."""
 
 import pytest
 from celery import Celery

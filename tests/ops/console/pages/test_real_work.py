@@ -1,4 +1,4 @@
-"""What the pages say about a real worker's jobs and tasks is true, and their buttons do what they say."""
+"""The pages and their buttons are correct for a real worker's jobs and tasks."""
 
 import re
 from contextlib import ExitStack, closing, contextmanager
