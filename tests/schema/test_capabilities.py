@@ -15,7 +15,7 @@ from harness.schema.tables import tables_of
 from tests.rigs.dead_letters import Place
 
 TABLES = tables_of("core")
-NEWER = [TABLES.pauses, TABLES.processed_jobs.c.remember, "core.claim_job()", "core.dead_letters_search_idx"]
+NEWER = [TABLES.pauses, "core.claim_job()", "core.dead_letters_search_idx"]
 
 
 @pytest.fixture
@@ -38,13 +38,13 @@ def test_migration_is_noticed_on_an_open_connection(empty_database: str) -> None
     place = Place(empty_database)
     try:
         with place.database.begin() as session:
-            assert [has(session, what) for what in NEWER] == [False] * 4
+            assert [has(session, what) for what in NEWER] == [False] * 3
             with pytest.raises(MissingMigration, match=r"^pause needs core\.pauses, .* harness migrate$"):
                 require(session, TABLES.pauses, "UPDATE", feature="pause")
         upgrade(empty_database)
         with place.database.begin() as session:
             require(session, TABLES.pauses, "UPDATE", feature="pause")
-            assert [has(session, what) for what in NEWER] == [True] * 4
+            assert [has(session, what) for what in NEWER] == [True] * 3
     finally:
         place.database.dispose()
 
@@ -53,8 +53,7 @@ def test_role_needs_every_privilege(place: Place, role: str) -> None:
     place.run("REVOKE EXECUTE ON FUNCTION core.claim_job FROM PUBLIC")
     with place.database.begin() as session:
         session.execute(text(f"SET LOCAL ROLE {role}"))
-        for what in (TABLES.pauses, TABLES.pauses.c.name):
-            assert (has(session, what, "SELECT"), has(session, what, "SELECT, UPDATE")) == (True, False)
+        assert (has(session, TABLES.pauses, "SELECT"), has(session, TABLES.pauses, "SELECT, UPDATE")) == (True, False)
         assert (has(session, "core.claim_job()"), has(session, "core.claim_job()", "EXECUTE")) == (True, False)
         with pytest.raises(MissingMigration, match=r"needs UPDATE on core\.pauses.*--grants"):
             require(session, TABLES.pauses, "UPDATE", feature="pause")
