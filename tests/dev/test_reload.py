@@ -27,7 +27,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 from shop import harness
 
-@harness.job
+@harness.job(permanent=NameError)
 def book(session: Session) -> None:
     session.execute(text("INSERT INTO kept VALUES (:value)"), {"value": VALUE})
 """

@@ -55,6 +55,12 @@ def run_job(url, job_id):
     assert isinstance(outcome, Completed)
 
 
+def write_as_old_job(url, job_id):
+    """Write a job's rows directly, since this release does not run on the schema that gets stuck."""
+    fence = "INSERT INTO core.processed_jobs (job_id, consumer, state, closed) VALUES (%s, 'shop', 'done', false)"
+    run_sql(url, f"INSERT INTO orders VALUES (%s); {fence}", job_id, job_id)
+
+
 def wait_for_orders(subscriber, expected):
     query = "SELECT id FROM orders JOIN core.processed_jobs ON job_id = id ORDER BY id"
     until(lambda: [name for (name,) in run_sql(subscriber.url, query)] == expected, 120, f"the orders {expected}")
@@ -79,15 +85,15 @@ def test_migration_restarts_a_stuck_subscriber(publisher, subscriber, stage):
     if run_sql(subscriber.url, "SELECT current_setting('server_version_num')::int < 160000") == [(True,)]:
         pytest.skip("a subscription switches to the table's owner since PostgreSQL 16")
     if stage == "copy":
-        run_job(publisher, "first")
+        write_as_old_job(publisher, "first")
     subscriber.migrate("0044")
     subscriber.subscribe(publisher)
     if stage == "stream":
         subscriber.wait_for_copy()
-        run_job(publisher, "first")
+        write_as_old_job(publisher, "first")
     until(lambda: REFUSAL in subscriber.server.log.read_text(), 120, "the subscriber is stuck")
     subscriber.migrate()
-    run_job(publisher, "second")
+    write_as_old_job(publisher, "second")
     wait_for_orders(subscriber, ["first", "second"])
 
 

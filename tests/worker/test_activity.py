@@ -32,7 +32,7 @@ def test_worker_reports_throughput_and_running_jobs(admin, database, broker_url,
         send("credit", queue="jobs", headers={"harness_sent_at": sent_at})
 
     def measure():
-        return next(each for each in admin.queues(["jobs"]) if each.name == "jobs")
+        return next(each for each in admin.system.queues(["jobs"]) if each.name == "jobs")
 
     until(lambda: measure().depth == 40, 60, "the queue depth")
     assert measure().oldest is None if broker_url.startswith("amqp") else 300 <= measure().oldest < 600
@@ -44,20 +44,29 @@ def test_worker_reports_throughput_and_running_jobs(admin, database, broker_url,
     worker.launch()
     request.addfinalizer(worker.kill)
     expected = {"completed": 41, "retried": 1, "failed": 1}
-    until(lambda: {name: sum(counts) for name, counts in admin.throughput(36).items()} == expected, 90, "the totals")
+    until(
+        lambda: {name: sum(counts) for name, counts in admin.system.throughput(36).items()} == expected,
+        90,
+        "the totals",
+    )
     headers = {"harness_tenant": "acme", "harness_sent_at": sent_at}
     for job_id in ("slow", *range(100)):  # more than the worker prefetches
         send("credit", kwargs={"pause": 120}, task_id=str(job_id), queue="jobs", headers=headers)
-    until(lambda: any(job["job_id"] == "slow" for each in admin.workers() for job in each["running"]), 90, "the job")
+    until(
+        lambda: any(job["job_id"] == "slow" for each in admin.system.workers() for job in each["running"]),
+        90,
+        "the job",
+    )
     backlog = measure()
-    until(lambda: assess_queues([backlog], admin.workers(), [])[0].is_slower_than(300), 60, "the latency")
+    until(lambda: assess_queues([backlog], admin.system.workers(), [])[0].is_slower_than(300), 60, "the latency")
     stats = {each.task: each for each in admin.system.task_stats()}
     assert [(stats[task].completed, stats[task].failure_rate) for task in ("credit", "permanent")] == [(40, 0), (0, 1)]
     assert 0 < stats["credit"].duration < 60
     [slow] = admin.running.find(job_id="slow")
     assert (slow.task, slow.queue, slow.tenant, slow.is_job) == ("credit", "jobs", "acme", True)
     for tenant, visible in (("acme", {"credit"}), ("globex", set())):
-        [status] = Admin(admin.harness, Identity("ops", frozenset({Permission.view}), frozenset({tenant}))).workers()
+        viewer = Admin(admin.harness, Identity("ops", frozenset({Permission.view}), frozenset({tenant})))
+        [status] = viewer.system.workers()
         assert {job["task"] for job in status["running"] if job["job_id"] is None} == visible
 
 
@@ -67,7 +76,7 @@ def test_repeated_report_counts_once(admin):
             status = {"run": run, "number": number, "name": "w", "completed": completed, "retried": 0, "running": []}
             counts = RunCounts(completed=new, retried=number % 2, timed=new, seconds=new / 2)
             Activity("core").report(session, "tests", status, {(int(time.time() // 60), "pay", "jobs"): counts})
-    assert sum(admin.throughput(36)["completed"]) == 8
+    assert sum(admin.system.throughput(36)["completed"]) == 8
     [pay] = admin.system.task_stats()
     assert (pay.completed, pay.retried, pay.failure_rate, pay.duration) == (8, 2, 0.2, 0.5)
-    assert [worker["run"] for worker in admin.workers()] == ["restarted"]
+    assert [worker["run"] for worker in admin.system.workers()] == ["restarted"]

@@ -13,7 +13,7 @@ from tests.rigs.waiting_jobs import add, add_to_outbox
 AUDITED = ("dead-letters show 1 --full", "job order-2 --full", "job mail-1 --full", "audit show 1")
 OTHERS = (
     *("dead-letters list", "dead-letters causes", "job order-1", "status", "pause"),
-    *("inbox", "inbox order-2", "inbox --state stuck", "inbox --state retrying --task pay", "inbox --blocked"),
+    *("inbox", "job order-2", "inbox --state stuck", "inbox --state retrying --task pay", "inbox --blocked"),
     *("audit list", "audit verify", "alerts list", "schedule", "console token list"),
 )
 
