@@ -135,7 +135,8 @@ def test_errback_jobs_run_once_with_each_supported_signature(project: Celery, st
     until(lambda: [one for one in state.letters() if one.task == "neither"], 20, "the errback that does not fit")
     [letter] = [one for one in state.letters() if one.task == "neither"]
     assert letter.reason == "invalid_payload"
-    assert "Declined" in json.dumps(letter.payload), "the payload includes the original failure"
+    assert b"Declined" in bytes(letter.headers), "a replay gets the original failure"
+    assert "declined" not in json.dumps(letter.payload), "the errback cannot mask the failed job's arguments"
     immutable = tasks["by_id"].si("fixed", "immutable")
     tasks["pay"].apply_async(("declined",), link_error=immutable)
     assert heard("fixed", 1) == [["fixed", "immutable"]]
