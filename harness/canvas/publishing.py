@@ -186,7 +186,7 @@ def _is_applications_error(error: BaseException | None) -> bool:
         return False
     path = getattr(sys.modules.get(type(error).__module__), "__file__", None)
     is_missing_row = any(kind.__name__ in ("ObjectDoesNotExist", "NoResultFound") for kind in type(error).__mro__)
-    return type(error) in (Exception, RuntimeError, ConfigError) or is_missing_row or is_application_file(path or "<")
+    return type(error) in (Exception, RuntimeError, ConfigError) or is_missing_row or is_application_file(path)
 
 
 def _may_be_outage(error: BaseException) -> bool:

@@ -1,12 +1,10 @@
 """List the frames of a traceback, and find the application's among them."""
 
 import re
-import sys
 import sysconfig
 import textwrap
 import time
 import traceback
-from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -19,19 +17,45 @@ _MAX_STACK_FRAMES = 400
 HARNESS_FOLDER = str(Path(__file__).resolve().parents[1]) + "/"
 _STDLIB = sysconfig.get_paths()["stdlib"] + "/"
 _IMPORTED_AT = time.time()
-#: The top-level packages that define jobs and are installed like libraries. Stored fingerprints ignore them.
-INSTALLED_PACKAGES: set[str] = set()
-#: Frames of libraries, of Python itself and of the harness.
-_FOREIGN = re.compile(
-    r"site-packages|dist-packages|/lib/python\d|<frozen "
+#: The folder of an installed file, and its top-level package.
+_INSTALLED = re.compile(r"(.*/(?:site|dist)-packages)/([^/.]+)")
+#: The application's top-level packages that are installed like libraries.
+_installed_packages: set[str] = set()
+#: Python's own files and a checkout of the harness, in a traceback that another machine has stored.
+_ELSEWHERE = re.compile(
+    r"/lib/python\d[^/]*/(?!(?:site|dist)-packages/)"
     r"|/harness/(?:brokers|canvas|core|db|delivery|features|jobs|relay|schema|store|tracking|transaction|worker)/"
 )
 
 
-def is_application_file(filename: str) -> bool:
-    """Return whether a file belongs to the application, rather than the harness, Python or an installed package."""
-    installed = "/site-packages/" in filename or "/dist-packages/" in filename
-    return not (installed or filename.startswith((HARNESS_FOLDER, _STDLIB, "<")))
+def is_application_file(filename: str | None, package: str = "") -> bool:
+    """Return whether a file belongs to the application, rather than to the harness, Python or a library.
+
+    An installed file does if its distribution defines a job, or if it is in the top-level `package`.
+    """
+    if not filename or filename.startswith((HARNESS_FOLDER, "<")):
+        return False
+    if "-packages/" in filename and (installed := _INSTALLED.match(filename)):
+        return installed[2] in _installed_packages or installed[2] == package
+    return not filename.startswith(_STDLIB)
+
+
+def is_installed(filename: str) -> bool:
+    """Return whether a file is in a folder of installed packages."""
+    return _INSTALLED.match(filename) is not None
+
+
+def note_job_file(filename: str | None) -> None:
+    """Count the package that defines a job as the application's, with the other packages of its distribution."""
+    installed = _INSTALLED.match(filename or "")
+    if installed is None or installed[2] in ("celery", "harness", *_installed_packages):
+        return
+    folder, package = installed.groups()
+    _installed_packages.add(package)
+    for record in Path(folder).glob("*.dist-info/RECORD"):  # importlib.metadata would look at every file of each
+        packages = set(re.findall(r"^[^/.,\n]+", record.read_text("utf-8"), re.MULTILINE))
+        if package in packages:
+            _installed_packages.update(packages)
 
 
 def predates_process(filename: str) -> bool:
@@ -42,28 +66,12 @@ def predates_process(filename: str) -> bool:
         return False
 
 
-def note_job_module(name: str) -> None:
-    """Count the top-level package of a job's module as the application's, wherever it is installed."""
-    package = name.partition(".")[0]
-    file = getattr(sys.modules.get(name), "__file__", None)
-    if file and not is_application_file(file) and package not in ("celery", "harness"):
-        INSTALLED_PACKAGES.add(package)
-
-
-def is_own_code(filename: str | None, module: object, packages: Container[str]) -> bool:
-    """Return whether a file is the application's, or the name of its `module` is in one of the top-level `packages`."""
-    return is_application_file(filename or "<built-in>") or str(module).partition(".")[0] in packages
-
-
-def list_frames(error: BaseException, package: str) -> list[str]:
-    """Return `file:line in function` for each frame of the application, outermost first.
-
-    The modules of the top-level `package` belong to the application even if it is installed like a library.
-    """
+def list_frames(error: BaseException) -> list[str]:
+    """Return `file:line in function` for each frame of the application, outermost first."""
     found = []
     for frame, line in traceback.walk_tb(error.__traceback__):
         code = frame.f_code
-        if is_own_code(code.co_filename, frame.f_globals.get("__name__"), [package]):
+        if is_application_file(code.co_filename):
             found.append(f"{code.co_filename}:{line} in {code.co_name}")
     return found
 
@@ -71,8 +79,8 @@ def list_frames(error: BaseException, package: str) -> list[str]:
 def application_frames(text: str) -> str:
     """Return the application's frames from a formatted traceback, or an empty string."""
     text = re.sub(r"^ +(\| |\+.*)", "", text, flags=re.MULTILINE) if "Exception Group Traceback" in text else text
-    frames = re.findall(r'^  File "[^"\n]+", line \d+.*(?:\n    .*)*', text, re.MULTILINE)
-    own = [frame for frame in frames if not _FOREIGN.search(frame.partition("\n")[0])]
+    frames = re.findall(r'^(  File "([^"\n]+)", line \d+.*(?:\n    .*)*)', text, re.MULTILINE)
+    own = [frame for frame, path in frames if is_application_file(path) and not _ELSEWHERE.search(path)]
     return textwrap.dedent("\n".join(own[-MAX_FRAMES:]))
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +11,7 @@ from celery import Celery, signals
 
 from harness.canvas import correlation, patches
 from harness.canvas.builtins import BUILTIN_JOBS
-from harness.core.frames import note_job_module
+from harness.core.frames import note_job_file
 from harness.runtime import Runtime, has_harness, is_job
 
 if TYPE_CHECKING:
@@ -43,7 +45,8 @@ def on_first_job(app: Celery, install: Callable[[], object]) -> None:
 def note_job(app: Celery, task: type[Task]) -> None:
     """Install what has waited for the app's first job, if `task` is one."""
     if _is_own_job(task):
-        note_job_module(str(task.__module__))
+        note_job_file(getattr(sys.modules.get(task.__module__), "__file__", None))
+        note_job_file(getattr(getattr(inspect.unwrap(task.run), "__code__", None), "co_filename", None))
         patches.order_sent_ids()
         for install in app.__dict__.pop(_WAITING, ()):  # `app` may be a proxy
             install()

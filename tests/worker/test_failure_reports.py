@@ -34,11 +34,19 @@ def test_worker_logs_the_place_of_each_failed_attempt(worker, sender, state):
     assert state.letter("q").attempts == 2, "max_retries=1"
 
 
-def test_frames_of_an_installed_application_are_found(harness, harness_jobs, caplog):
-    module = {"__name__": "shop.tasks"}
-    exec(compile("import json\ndef load():\n    json.loads('')", "/lib/site-packages/shop/tasks.py", "exec"), module)
-    harness_jobs.run(harness.job(name="load", shared=False)(module["load"]))
-    assert "location='/lib/site-packages/shop/tasks.py:3 in load'" in caplog.text
+def test_frames_of_every_package_of_an_installed_application_are_found(harness, harness_jobs, caplog, tmp_path):
+    folder = tmp_path / "site-packages"
+    (folder / "depot-1.dist-info").mkdir(parents=True)
+    (folder / "depot-1.dist-info/RECORD").write_text("depot/tasks.py,,\ndepot_rules.py,,\n")
+    names = {"__name__": "depot.tasks"}
+    for file, source in {
+        "parser/text.py": "def parse():\n    int('')",
+        "depot_rules.py": "def check():\n    parse()",
+        "depot/tasks.py": "def load():\n    check()",
+    }.items():
+        exec(compile(source, folder / file, "exec"), names)
+    harness_jobs.run(harness.job(name="load", shared=False)(names["load"]))
+    assert f"location='{folder}/depot_rules.py:2 in check'" in caplog.text
 
 
 @pytest.mark.parametrize("is_dev", [False, True])

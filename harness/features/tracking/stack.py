@@ -135,7 +135,7 @@ def _find_body_lines(tracer: CodeType) -> set[int | None]:
 
 @cache
 def _get_role(module: str | None, filename: str | None, package: str) -> Role:
-    if filename and (str(module).partition(".")[0] == package or is_application_file(str(filename))):
+    if is_application_file(filename, package):
         return Role.application
     names = f"{module}."
     return next(

@@ -125,7 +125,6 @@ def build_spec(task: JobBase) -> JobSpec:
         service=settings.service,
         task=task.name,
         signature=definition.signature,
-        package=str(task.__module__).partition(".")[0],
         queue_policies=settings.policies,
         on_begin=settings.on_begin and requiring_value(settings.on_begin, "harness_on_begin"),
         **fields,

@@ -4,11 +4,11 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import partial
 from types import FrameType
 from typing import Any
 
-from harness.core.frames import is_own_code
+from harness.core.frames import is_application_file
 from harness.testing.rehearsal.steps import SourceLine
 from harness.testing.rehearsal.wrapping import wrap
 
@@ -23,7 +23,7 @@ _AWAITING: ContextVar[tuple[SourceLine, ...]] = ContextVar("harness_rehearsal_aw
 
 def find_lines(package: str) -> tuple[SourceLine, ...]:
     """Return the application's callers, innermost first. Its top-level `package` may be installed like a library."""
-    own = (frame for frame in _walk() if _is_own(frame.f_code.co_filename, frame.f_globals.get("__name__"), package))
+    own = (frame for frame in _walk() if is_application_file(frame.f_code.co_filename, package))
     return (*(SourceLine(frame.f_code.co_filename, frame.f_lineno) for frame in own), *_AWAITING.get())
 
 
@@ -31,7 +31,7 @@ def find_definition(function: Callable[..., Any], package: str) -> tuple[SourceL
     """Return the line that defines a function, if that is the application's."""
     function = inspect.unwrap(function)
     code = getattr(function, "__code__", None)
-    if code is None or not _is_own(code.co_filename, function.__module__, package):
+    if code is None or not is_application_file(code.co_filename, package):
         return ()
     return (SourceLine(code.co_filename, code.co_firstlineno),)
 
@@ -51,11 +51,6 @@ async def _hand_over(
         return await call(*args, **kwargs)
     finally:
         _AWAITING.reset(token)
-
-
-@cache
-def _is_own(filename: str, module: str | None, package: str) -> bool:
-    return is_own_code(filename, module, [package])
 
 
 def _walk() -> Iterator[FrameType]:

@@ -25,14 +25,13 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from harness.transaction.guesses.closures import Compared, Recorded, Snapshot
-    from harness.transaction.guesses.ownership import JOB_PACKAGES, get_package, is_application
+    from harness.transaction.guesses.ownership import get_package, is_application
     from harness.transaction.guesses.soft_limit import SoftLimit, run_handler
     from harness.transaction.guesses.tasks import AWAIT_RULE, CANCELLED, JobTasks, note_transaction_use
 
 __all__ = [
     "AWAIT_RULE",
     "CANCELLED",
-    "JOB_PACKAGES",
     "Compared",
     "JobTasks",
     "Recorded",
@@ -45,7 +44,7 @@ __all__ = [
 ]
 _MODULES = {
     **dict.fromkeys(("Compared", "Recorded", "Snapshot"), "closures"),
-    **dict.fromkeys(("JOB_PACKAGES", "get_package", "is_application"), "ownership"),
+    **dict.fromkeys(("get_package", "is_application"), "ownership"),
     **dict.fromkeys(("SoftLimit", "run_handler"), "soft_limit"),
     **dict.fromkeys(("AWAIT_RULE", "CANCELLED", "JobTasks", "note_transaction_use"), "tasks"),
 }

@@ -12,7 +12,7 @@ update. So is the private state of a library's objects, such as a pool or a sock
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import lru_cache, partial
@@ -21,7 +21,6 @@ from operator import is_
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from harness.core.frames import INSTALLED_PACKAGES
 from harness.transaction.guesses.global_state import Globals
 from harness.transaction.guesses.references import (
     ANY_KEY,
@@ -77,12 +76,10 @@ class _Recording:
         fields: The name, place, key and value of each field that the callback reads, and might save if restored.
     """
 
-    __slots__ = ("_installed", "collections", "fields", "has_models", "names", "values")
+    __slots__ = ("collections", "fields", "has_models", "names", "values")
 
-    def __init__(self, names: _Names, installed: Container[str]) -> None:
-        """`installed` are the installed packages whose code is read as the application's."""
+    def __init__(self, names: _Names) -> None:
         self.names = {instruction: set(used) for instruction, used in names.items()}
-        self._installed = installed
         self.values: list[tuple[Any, dict[Any, object]]] = []
         self.collections: list[tuple[str, Any, int, list[Any]]] = []
         self.fields: list[tuple[str, Any, str, object]] = []
@@ -139,7 +136,7 @@ class _Recording:
                 yield variable, contents
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         yield from (("a default argument", default) for default in defaults)
-        yield from find_helpers(map(function.__globals__.get, own.get("LOAD_GLOBAL", ())), self._installed)
+        yield from find_helpers(map(function.__globals__.get, own.get("LOAD_GLOBAL", ())))
 
     def _read_code(self, function: FunctionType) -> dict[str, frozenset[str]]:
         own = find_names(function.__code__)
@@ -169,14 +166,14 @@ class _Recording:
         members = dict[str, Any]()
         while new := used - members.keys():
             members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
-            for _, method in find_helpers((members[key] for key in new - _SAVES), self._installed):
+            for _, method in find_helpers(members[key] for key in new - _SAVES):
                 self._read_code(method)
         return members
 
     def _record_attributes(self, name: str, value: Any) -> Iterator[_Reference]:
         members = self.read_methods(kind := type(value))
         used = self.names["LOAD_ATTR"] - self.names.get("STORE_ATTR", set())
-        if not is_application_class(kind, self._installed):
+        if not is_application_class(kind):
             used = {key for key in used if not key.startswith("_")}
         attributes: Any = _read(value, "__dict__")
         attributes = attributes if type(attributes) is dict else {}
@@ -299,37 +296,27 @@ class Snapshot:
         self.callback = callback
         self.where = where
         self._recordings: Sequence[_Recording] = ()
-        #: The state that installed helpers use. It fails no job, because the checks also reject correct ones.
-        self._installed_recordings: Sequence[_Recording] = ()
         self._changes: Sequence[list[_Change]] = ()
         #: This thread's attributes of each `threading.local`, and a copy of them.
         self._thread_locals: list[tuple[dict[str, Any], dict[str, Any]]] = []
         #: The attributes of those that the callback and its helpers may assign.
         self._assigned: frozenset[str] = _NO_NAMES
-        self._globals = self._installed_globals = _NO_GLOBALS
+        self._globals = _NO_GLOBALS
         self._has_models = False
         self._context = copy_context()
 
     def take(self, context: Context | None = None, recorded: Recorded | None = None) -> None:
         """Record the state now, when a plain task would run the callback. Those of one commit share a `context`."""
-        self._recordings, functions = self._record_references((), recorded)
+        self._recordings, functions = self._record_references(recorded)
         self._globals = Globals(functions)
-        if INSTALLED_PACKAGES:
-            self._installed_recordings, functions = self._record_references(INSTALLED_PACKAGES, recorded)
-            with suppress(LookupError, RuntimeError):  # a global may be a proxy that is not bound
-                self._installed_globals = Globals(functions, INSTALLED_PACKAGES)
         self._context = copy_context() if context is None else context
-        recordings = (*self._recordings, *self._installed_recordings)
-        self._has_models = any(each.has_models for each in recordings)
-        self._record_thread_locals(recordings[-1].names)
-        for own in (*self._recordings[:1], *self._installed_recordings[:1]):
-            own.names.clear()  # they take more memory than the state
+        self._has_models = any(each.has_models for each in self._recordings)
+        self._record_thread_locals(self._recordings[-1].names)
+        self._recordings[0].names.clear()  # they take more memory than the state
 
-    def _record_references(
-        self, installed: Container[str], recorded: Recorded | None
-    ) -> tuple[list[_Recording], list[FunctionType]]:
+    def _record_references(self, recorded: Recorded | None) -> tuple[list[_Recording], list[FunctionType]]:
         """Record the objects that the callback leads to. Also return the functions among them."""
-        own = _Recording({"LOAD_ATTR": {"__call__"}}, installed)
+        own = _Recording({"LOAD_ATTR": {"__call__"}})
         pending: deque[_Reference] = deque([("the callback", self.callback)])
         visited: dict[int, object] = {}
         first_of_many = None
@@ -340,16 +327,16 @@ class Snapshot:
         functions = [each for each in visited.values() if type(each) is FunctionType]
         if recorded is None or not pending or len(visited) == _MAX_OBJECTS:
             return [own], functions
-        key = (bool(installed), *((instruction, frozenset(used)) for instruction, used in own.names.items()))
+        key = tuple((instruction, frozenset(used)) for instruction, used in own.names.items())
         if key not in recorded or not recorded[key].is_same(pending, visited):
-            recorded[key] = _Rest(_Recording(own.names, installed), pending, visited)
+            recorded[key] = _Rest(_Recording(own.names), pending, visited)
         return [own, recorded[key].recording], functions + recorded[key].functions
 
     def _record_thread_locals(self, names: _Names) -> None:
         """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
         if not find_thread_locals() or "__dict__" in names["LOAD_ATTR"] or "vars" in names.get("LOAD_GLOBAL", ()):
             return
-        reader = _Recording(names, INSTALLED_PACKAGES)
+        reader = _Recording(names)
         for local in find_thread_locals():
             if type(local) is not threading.local:
                 reader.read_methods(type(local))
@@ -364,9 +351,9 @@ class Snapshot:
         """Find what the handler has changed since. Return the name of something that cannot be restored, if any."""
         compared = {} if compared is None else compared
         own = _compare_all(self._recordings, compared)
-        changes = [each.changes for each in (*own, *_compare_all(self._installed_recordings, compared))]
+        changes = [each.changes for each in own]
         for place, values in self._thread_locals:
-            assigned = self._assigned | self._installed_globals.find_installed_assignments()
+            assigned = self._assigned | self._globals.find_assignments()
             keys = (place.keys() | values.keys()) - assigned
             found = (_Change(place, key, _read(values, key), _read(place, key)) for key in keys)
             changes.append([each for each in found if each.new is not each.old and not _is_closeable(each.old)])
@@ -375,11 +362,12 @@ class Snapshot:
 
     def find_changed_global(self, *, by_anyone: bool) -> str | None:
         """Return the name of a global that the callback reads, and that the handler has changed since `take`."""
-        return _find_changed(self._globals, by_anyone=by_anyone)
-
-    def find_changed_installed_global(self, *, by_anyone: bool) -> str | None:
-        """Like `find_changed_global`, but include the application's installed code."""
-        return _find_changed(self._installed_globals, by_anyone=by_anyone)
+        for each in self._globals.read:
+            has_changed = not (_equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value))
+            is_stale = has_changed and not self._globals.is_assigned_by_callback(each)
+            if is_stale and (by_anyone or self._globals.is_changed_by_handler(each)):
+                return each.name
+        return None
 
     def __call__(self, *args: Any) -> object:
         # Keep the values that an earlier callback has assigned.
@@ -418,15 +406,6 @@ def _warn_of_replaced_thread_local(name: str) -> None:
         "job's later changes to that attribute are lost. Pass the value to the callback as an argument instead.",
         name,
     )
-
-
-def _find_changed(recorded: Globals, *, by_anyone: bool) -> str | None:
-    for each in recorded.read:
-        has_changed = not (_equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value))
-        is_stale = has_changed and not recorded.is_assigned_by_callback(each)
-        if is_stale and (by_anyone or recorded.is_changed_by_handler(each)):
-            return each.name
-    return None
 
 
 def _is_closeable(value: object) -> bool:

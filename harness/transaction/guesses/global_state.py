@@ -8,13 +8,13 @@ import dis
 import inspect
 import sys
 import threading
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from harness.core.frames import is_application_file, is_own_code
+from harness.core.frames import is_application_file
 from harness.transaction.guesses.references import (
     ANY_KEY,
     find_helpers,
@@ -48,13 +48,10 @@ class Global(NamedTuple):
 class Globals:
     """The globals that a callback's `functions` read, as they are now. Create it while the handler is on the stack."""
 
-    def __init__(self, functions: Iterable[FunctionType] = (), installed: Container[str] = ()) -> None:
-        self._installed = installed
-        self._callback = _follow((Code(each.__code__, each.__globals__) for each in functions), installed)
+    def __init__(self, functions: Iterable[FunctionType] = ()) -> None:
+        self._callback = _follow(Code(each.__code__, each.__globals__) for each in functions)
         # None stands for a value that is created on first use.
-        self.read = [
-            found for each in self._callback for found in _find_globals(each, installed) if found.value is not None
-        ]
+        self.read = [found for each in self._callback for found in _find_globals(each) if found.value is not None]
         self._handler = _read_stack() if self.read else ([], [])
         self._was_alone = bool(self.read) and _is_alone()
 
@@ -62,10 +59,9 @@ class Globals:
         """Return whether the callback may update a global, such as a counter, and so needs its latest value."""
         return _assigns(self._callback, found)
 
-    def find_installed_assignments(self) -> set[str]:
-        """Return the attributes that the callback's helpers in installed packages may assign."""
-        installed = (each.code for each in self._callback if not is_application_file(each.code.co_filename))
-        return {name for code in installed for name in find_names(code).get("STORE_ATTR", ())}
+    def find_assignments(self) -> set[str]:
+        """Return the attributes that the callback and its helpers may assign."""
+        return {name for each in self._callback for name in find_names(each.code).get("STORE_ATTR", ())}
 
     def is_changed_by_handler(self, found: Global) -> bool:
         """Return whether it was the handler that changed a global.
@@ -73,7 +69,7 @@ class Globals:
         If another thread or coroutine may have changed it, that is assumed unless the handler's code assigns it.
         """
         handler = (each for each in map(Code, *self._handler) if each.code.co_name != "<module>")
-        return (self._was_alone and _is_alone()) or _assigns(_follow(handler, self._installed), found)
+        return (self._was_alone and _is_alone()) or _assigns(_follow(handler), found)
 
 
 def _is_alone() -> bool:
@@ -98,25 +94,25 @@ def _read_stack() -> tuple[list[CodeType], list[dict[str, Any]]]:
     return codes, modules
 
 
-def _follow(start: Iterable[Code], installed: Container[str]) -> list[Code]:
+def _follow(start: Iterable[Code]) -> list[Code]:
     """Return the application's code among `start`, and what that can call through its globals."""
-    found = [each for each in start if is_own_code(each.code.co_filename, each.module.get("__name__"), installed)]
+    found = [each for each in start if is_application_file(each.code.co_filename)]
     seen = {id(each.code) for each in found}
     for caller in found:
-        for _, function in find_helpers(map(_unwrap, _find_callees(caller, installed)), installed):
+        for _, function in find_helpers(map(_unwrap, _find_callees(caller))):
             if id(function.__code__) not in seen and len(found) < _MAX_FUNCTIONS:
                 seen.add(id(function.__code__))
                 found.append(Code(function.__code__, function.__globals__))
     return found
 
 
-def _find_callees(caller: Code, installed: Container[str]) -> Iterator[Any]:
+def _find_callees(caller: Code) -> Iterator[Any]:
     for name, store, key in _find_reads(caller.code):
         yield (value := caller.module.get(name))
         kind: Any = value if issubclass(type(value), type) else type(value)
-        if is_application_module(value, installed):
+        if is_application_module(value):
             yield vars(value).get(key)
-        elif kind is not FunctionType and is_application_class(kind, installed):
+        elif kind is not FunctionType and is_application_class(kind):
             members = (key, *_IMPLICIT_METHODS) if store == "STORE_ATTR" else _IMPLICIT_METHODS
             yield from (vars(base).get(member) for base in kind.__mro__ for member in members)
 
@@ -125,21 +121,21 @@ def _unwrap(value: Any) -> Any:
     return inspect.unwrap(value) if type(value) in (FunctionType, classmethod, staticmethod) else value
 
 
-def _find_globals(reader: Code, installed: Container[str]) -> Iterator[Global]:
+def _find_globals(reader: Code) -> Iterator[Global]:
     for name, store, key in _find_reads(reader.code):
         yield Global(name, reader.module, name, value := reader.module.get(name), ("STORE_GLOBAL", "STORE_ATTR"))
         if store == "STORE_SUBSCR" and type(value) is dict:
             yield Global(f"{name}[{key!r}]", value, key, value.get(key), (store,))
         elif store == "STORE_ATTR":
-            place = _get_attributes(value, installed)
+            place = _get_attributes(value)
             yield Global(f"{name}.{key}", place, key, place.get(key), (store, "STORE_GLOBAL"))
 
 
-def _get_attributes(value: Any, installed: Container[str]) -> Mapping[str, Any]:
+def _get_attributes(value: Any) -> Mapping[str, Any]:
     kind = type(value)  # not isinstance(), which would evaluate a lazy proxy
     if kind is ModuleType:
-        return vars(value) if is_application_module(value, installed) else {}
-    is_own = kind is SimpleNamespace or is_application_class(value if kind is type else kind, installed)
+        return vars(value) if is_application_module(value) else {}
+    is_own = kind is SimpleNamespace or is_application_class(value if kind is type else kind)
     return getattr(value, "__dict__", {}) if is_own and not issubclass(kind, threading.local) else {}
 
 

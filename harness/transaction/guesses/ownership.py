@@ -15,8 +15,6 @@ from sqlalchemy.orm import InstanceState, Session
 
 from harness.core.frames import is_application_file
 
-#: The top-level packages that define async jobs. They are the application's even if they are installed.
-JOB_PACKAGES: set[str] = set()
 #: These packages create tasks on behalf of their callers.
 _INTERMEDIARIES = frozenset(("asyncio", "ddtrace", "newrelic", "opentelemetry", "sentry_sdk", "wrapt"))
 #: The longest chain of references from a module to a shared client, or from a coroutine to a session.
@@ -33,7 +31,7 @@ def get_package(namespace: Mapping[str, Any]) -> str:
 def is_application(namespace: Mapping[str, Any]) -> bool:
     """Return whether the module with these globals belongs to the application."""
     file = namespace.get("__file__")
-    return get_package(namespace) in JOB_PACKAGES or (isinstance(file, str) and is_application_file(file))
+    return isinstance(file, str) and is_application_file(file)
 
 
 def find_creator(caller: FrameType) -> FrameType:

@@ -3,13 +3,13 @@
 import dis
 import sys
 import threading
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from harness.core.frames import INSTALLED_PACKAGES, is_own_code
+from harness.core.frames import is_application_file
 
 #: Stands for a dictionary key that is not a constant string.
 ANY_KEY = "\0"
@@ -17,18 +17,16 @@ ANY_KEY = "\0"
 _ALIKE = {"LOAD_METHOD": "LOAD_ATTR", "DELETE_ATTR": "STORE_ATTR"}
 
 
-def is_application_class(kind: type, installed: Container[str] = ()) -> bool:
-    """Return whether one of the application's modules, or of the `installed` packages, defines a class."""
-    return is_own_code(getattr(sys.modules.get(kind.__module__), "__file__", None), kind.__module__, installed)
+def is_application_class(kind: type) -> bool:
+    """Return whether one of the application's modules defines a class."""
+    return is_application_file(getattr(sys.modules.get(kind.__module__), "__file__", None))
 
 
-def find_helpers(candidates: Iterable[Any], installed: Container[str] = ()) -> Iterator[tuple[str, FunctionType]]:
-    """Yield the functions and property getters that belong to the application, or to the `installed` packages."""
+def find_helpers(candidates: Iterable[Any]) -> Iterator[tuple[str, FunctionType]]:
+    """Yield the functions and property getters that belong to the application."""
     for candidate in candidates:
         function = candidate.fget if type(candidate) is property else candidate
-        if type(function) is FunctionType and is_own_code(
-            function.__code__.co_filename, function.__globals__.get("__name__"), installed
-        ):
+        if type(function) is FunctionType and is_application_file(function.__code__.co_filename):
             yield function.__name__, function
 
 
@@ -65,19 +63,15 @@ def find_thread_locals() -> tuple[threading.local, ...]:
 @lru_cache(maxsize=1)
 def _scan_modules(count: int) -> tuple[threading.local, ...]:
     """Scan all modules. `count` only makes the cached result expire after an import."""
-    modules = (each for each in list(sys.modules.values()) if is_application_module(each, INSTALLED_PACKAGES))
+    modules = (each for each in list(sys.modules.values()) if is_application_module(each))
     found = (value for module in modules for value in list(vars(module).values()) if _is_thread_local(type(value)))
     return tuple({id(value): value for value in found}.values())
 
 
 def _is_thread_local(kind: type) -> bool:
-    return kind is threading.local or (
-        issubclass(kind, threading.local) and is_application_class(kind, INSTALLED_PACKAGES)
-    )
+    return kind is threading.local or (issubclass(kind, threading.local) and is_application_class(kind))
 
 
-def is_application_module(value: object, installed: Container[str] = ()) -> bool:
-    """Return whether `value` is a module of the application, or of the `installed` packages."""
-    return type(value) is ModuleType and is_own_code(
-        vars(value).get("__file__"), vars(value).get("__name__"), installed
-    )
+def is_application_module(value: object) -> bool:
+    """Return whether `value` is a module of the application."""
+    return type(value) is ModuleType and is_application_file(vars(value).get("__file__"))

@@ -140,7 +140,7 @@ def _is_application_code(function: Any, packages: Collection[str]) -> bool:
     function = function() if isinstance(function, weakref.ref) else function
     module = inspect.getmodule(getattr(function, "func", function))
     is_in_package = module is not None and module.__name__.partition(".")[0] in packages
-    return is_in_package or is_application_file(getattr(module, "__file__", None) or "<unknown>")
+    return is_in_package or is_application_file(getattr(module, "__file__", None))
 
 
 def describe(harness: Runtime) -> dict[str, Any]:

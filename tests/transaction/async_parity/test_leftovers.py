@@ -94,7 +94,7 @@ def notes(state):
 @pytest.fixture
 def installed(tmp_path):
     """A module in site-packages."""
-    path = tmp_path / "site-packages" / "installed.py"
+    path = tmp_path / "site-packages" / f"{tmp_path.name}.py"
     path.parent.mkdir()
     path.write_text(INSTALLED)
     return SimpleNamespace(**runpy.run_path(str(path), run_name=tmp_path.name))

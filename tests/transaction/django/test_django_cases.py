@@ -53,16 +53,13 @@ def results(request, servers):
 
 
 @pytest.mark.slow
-def test_installed_job_matches_plain_function(servers, tmp_path, capfd):
+def test_installed_job_has_the_same_outcomes(servers, tmp_path):
     (folder := tmp_path / "site-packages").mkdir()
     (folder / "django_cases.py").write_text(SOURCE)
     results = run_cases(servers, "psycopg2", "django_cases", PYTHONPATH=str(folder))
     assert [name for name in CASES if name not in REJECTED and results[name][0] != results[name][1]] == []
-    log = capfd.readouterr().err
     for name, problem in REJECTED.items():
-        if "reads the global" in problem:
-            assert not results[name][1]["error"]
-            assert re.search(problem, log)
+        assert re.search(f"^TransactionRefused.*{problem}", results[name][1]["error"]), name
 
 
 @pytest.mark.slow

@@ -118,13 +118,10 @@ def test_callbacks_see_the_thread_local_of_their_own_commit(sender, state):
     assert sorted(read_notes(state)) == ["a", "b", "c"]
 
 
-def test_thread_local_that_a_callback_resets_is_kept_or_reported(worker, sender, state):
+def test_thread_local_that_a_callback_resets_is_kept(sender, state):
     sender.send_task("flushes_usage")
     until(lambda: len(read_notes(state)) == 3)
-    if worker.log.parent.name == "site-packages":
-        assert sum(map(int, read_notes(state))) == 30
-    else:
-        until(lambda: "the thread-local attribute 'usage'" in worker.text())
+    assert sum(map(int, read_notes(state))) == 30
 
 
 test_fence = specification.test_duplicates_write_once
