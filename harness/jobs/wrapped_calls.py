@@ -1,9 +1,11 @@
-"""Keep the writes of a call that has raised from committing, if a decorator or base class catches its error."""
+"""Follow the calls whose errors a decorator or base class may catch, so that no write or external effect repeats."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
-from harness.core.errors import Cancelled, TransactionRefused
+from harness.core.errors import Cancelled, OutcomeUnknown, TransactionRefused
+from harness.core.text import safe_str, type_name
+from harness.delivery.types import External
 from harness.transaction.changes import WrappedCall
 from harness.transaction.observer import get_observer
 from harness.transaction.transaction import JobTransaction
@@ -13,6 +15,10 @@ _CAUGHT = (
     "on after it, put the handler's work in `with session.begin_nested():` or Django's `atomic()`."
 )
 _NO_COMMIT = "This attempt cannot commit, because it holds the writes of an earlier call that has raised."
+_REPEATED = (
+    "A decorator or base class was about to call the handler again after {}: {}. The job may have taken effect. If "
+    "that error proves that it has not, list its class in retry=."
+)
 _EXITS = (GeneratorExit, KeyboardInterrupt, SystemExit)
 
 
@@ -65,3 +71,35 @@ def _as_failure(error: BaseException) -> BaseException:
     failure = InterruptedError(f"The handler was interrupted by {type(error).__name__}, for example for a timeout.")
     failure.__cause__ = error
     return failure
+
+
+class RepeatStopped(BaseException):
+    """Ends a wrapper's loop of retries, which would catch an `Exception` and go on."""
+
+
+class ExternalCalls:
+    """The calls of an external job's handler in one attempt.
+
+    Attributes:
+        refusal: The attempt's error, once a call has been stopped.
+    """
+
+    def __init__(self, external: External) -> None:
+        self._external = external
+        self._in_doubt: BaseException | None = None
+        self.refusal: OutcomeUnknown | None = None
+
+    @contextmanager
+    def follow(self, writes: AbstractContextManager[None]) -> Iterator[None]:
+        """Run the block inside `writes`, unless the outcome of an earlier one is unknown."""
+        if (earlier := self._in_doubt) is not None:
+            self.refusal = OutcomeUnknown(_REPEATED.format(type_name(earlier), safe_str(earlier)))
+            self.refusal.__cause__ = earlier
+            raise RepeatStopped
+        try:
+            with writes:
+                yield
+        except BaseException as error:
+            if self._in_doubt is None and self._external.is_in_doubt(error):
+                self._in_doubt = error
+            raise

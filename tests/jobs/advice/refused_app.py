@@ -8,6 +8,7 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import tenacity
 from celery import Celery, Task, group
 from celery.exceptions import Ignore
 from pydantic import BaseModel
@@ -112,6 +113,18 @@ external("raises_retry_later", pay, Unreachable, raise_another(RetryLater, 0))
 external("retries_without_an_error", pay, None)
 external("raises_permanent", pay, Unreachable, raise_another(Permanent))
 external("lists_permanent", pay, Unreachable, permanent=(Unreachable,))
+
+
+class CallsAgain(Task):
+    def __call__(self, *args, **kwargs):
+        return tenacity.retry(super().__call__)(*args, **kwargs)
+
+
+external("times_out_under_tenacity", pay, decorator=tenacity.retry)
+external("times_out_under_tenacity_with_own_commits", pay, decorator=tenacity.retry, atomic=False)
+external("times_out_in_base_class", pay, base=CallsAgain)
+external("repeats_listed_error", pay, Unreachable, decorator=tenacity.retry, retry=(Unreachable,))
+external("repeats_with_nothing_unknown", pay, decorator=tenacity.retry, unknown=())
 
 
 # before_start.

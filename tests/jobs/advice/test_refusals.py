@@ -66,7 +66,8 @@ def assert_done(site, name, rows):
 @on("django", "asyncpg")
 @each("""times_out times_out_with_own_commits retries_any_error retries_unknown_error passes_error_to_retry
     retries_later autoretries_everything lists_everything lists_another_error times_out_in_fallback
-    has_one_unknown_member""")
+    has_one_unknown_member times_out_under_tenacity times_out_under_tenacity_with_own_commits
+    times_out_in_base_class""")
 def test_error_of_an_external_job_is_an_unknown_outcome(site, name):
     assert_dead(site, name, "outcome_unknown")
     assert count_calls(site, name) == 1
@@ -74,7 +75,7 @@ def test_error_of_an_external_job_is_an_unknown_outcome(site, name):
 
 @on("psycopg2")
 @each("""lists_its_error lists_the_cause autoretries_its_error retries_listed_error has_own_unknown has_nothing_unknown
-    raises_retry_later retries_without_an_error""")
+    raises_retry_later retries_without_an_error repeats_listed_error repeats_with_nothing_unknown""")
 def test_error_that_an_external_job_declares_safe_is_retried(site, name):
     assert (site.run(name), count_calls(site, name)) == ("done", 2)
 
