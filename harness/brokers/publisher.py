@@ -106,7 +106,7 @@ class Publisher:
         """Drop the connection; the next call opens a new one."""
         connection, self._connection, self._sender = self._connection, None, None
         if connection is not None:
-            with contextlib.suppress(Exception):
+            with contextlib.suppress(Exception):  # a broken connection cannot close cleanly, and is dropped anyway
                 connection.release()
 
     def _open(self) -> "Sender":
@@ -139,7 +139,7 @@ def connect(app: Celery, **overrides: Any) -> Any:
     try:
         return connection.ensure_connection(max_retries=len(connection.alt) or 1, interval_start=0, timeout=5)
     except Exception:
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(Exception):  # the first error is the one to report
             connection.release()
         raise
 
@@ -211,7 +211,7 @@ def find_missing_names(row: InboxRow, accept: Any) -> dict[str, str]:
     if name == row.task or row.task == NO_TASK or row.consumer != f"{row.service}/{row.task}":
         return {}
     if "task" not in row.message.headers:
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(Exception):  # an undecodable body names no task
             name = decode_payload(row.message, accept)["task"]  # protocol 1
     is_named = isinstance(name, str) and is_stored_as(bounded(name, 255), row.task)
     return {} if is_named else {"task": row.task, "id": row.job_id}

@@ -312,7 +312,7 @@ class RedisChannel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
     def put_back(self, message: Any) -> bool:
         """Push a message that has no unacked entry back to the front of its list. Return whether that worked."""
         info = message.delivery_info
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(Exception):  # the caller is told by the result
             payload = message.serializable()
             priority = self._get_message_priority(payload, reverse=False)
             keys = [self._q_for_pri(queue, priority) for queue in self._lookup(info["exchange"], info["routing_key"])]

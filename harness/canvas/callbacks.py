@@ -507,7 +507,7 @@ def build_request(received: BrokerMessage, accept: Any) -> Context | None:
         if find_shape_error(payload[0], payload[1], ()) is None:
             args, kwargs = payload[:2]
         embed = {key: _valid_or_none(key, payload[2].get(key)) for key in _EMBEDDED}
-    except Exception:
+    except Exception:  # the body may be undecodable or of any shape, and its headers still name the job
         pass
     headers = {key: value for key, value in received.message.headers.items() if isinstance(key, str)}
     own = {

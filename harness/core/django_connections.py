@@ -15,7 +15,7 @@ T = TypeVar("T")
 def close_django_connections() -> None:
     """Close this thread's connections, as Celery does after a task."""
     for connection in _list_idle():
-        with suppress(Exception):
+        with suppress(Exception):  # a broken connection must not keep the others open
             connection.close()
 
 
@@ -23,7 +23,7 @@ def close_broken_django_connections() -> bool:
     """Close those of this thread's connections that have failed and no longer answer. Return whether there were any."""
     has_closed = False
     for connection in _list_idle():
-        with suppress(Exception):
+        with suppress(Exception):  # each backend has its own errors, and the others are still to be checked
             if connection.errors_occurred and not connection.is_usable():
                 connection.close()
                 has_closed = True

@@ -111,7 +111,7 @@ Stack = tuple[RaisedError, ...]
 
 def capture_stack(exc: BaseException) -> Stack:
     """Describe an exception and its causes without a message or a variable. Return an empty stack if that fails."""
-    with suppress(BaseException):
+    with suppress(BaseException):  # the application's exception can raise anything when it is read
         found: list[tuple[BaseException, int | None, str | None]] = [(exc, None, None)]
         for position, (error, _, _) in enumerate(found):
             for link, inner in _list_links(error):

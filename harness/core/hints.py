@@ -53,7 +53,7 @@ def read_signature(
         from annotationlib import Format
 
         written = read(annotation_format=Format.STRING)
-        with suppress(Exception):
+        with suppress(Exception):  # the annotations as written are the fallback
             evaluated = read(annotation_format=Format.FORWARDREF).parameters
             known = {name: each for name, each in evaluated.items() if not _has_forward_reference(each.annotation)}
             return written.replace(parameters=[*(written.parameters | known).values()])

@@ -32,7 +32,7 @@ class CancelRequest:
             self.is_pending = False
 
     def _run(self, send: Callable[[], object]) -> None:
-        with suppress(Exception):
+        with suppress(Exception):  # a cancel request is best effort, and each driver has its own errors
             send()
         self.is_pending = False
 

@@ -127,5 +127,5 @@ class WakeUp:
         raw, self._raw = self._raw, None
         self.check_at = math.inf
         if raw is not None:
-            with contextlib.suppress(Exception):
+            with contextlib.suppress(Exception):  # a broken connection cannot close cleanly, and is dropped anyway
                 raw.close()

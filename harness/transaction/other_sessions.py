@@ -49,7 +49,7 @@ def discard_changes(session: Session) -> None:
     try:
         session.rollback()
     except Exception:
-        with suppress(Exception):
+        with suppress(Exception):  # the session may be unusable, and its cleanup must not replace the outcome
             session.expunge_all()
 
 

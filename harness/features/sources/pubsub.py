@@ -170,11 +170,11 @@ class PubSubSubscription(Subscription):
             while True:
                 self._waiting.get_nowait().nack()
         if pull is not None:
-            with suppress(Exception):
+            with suppress(Exception):  # a failed pull raises its error again, and the client has yet to be closed
                 pull.cancel()
                 pull.result(CLOSE_TIMEOUT)
         if client is not None:
-            with suppress(Exception):
+            with suppress(Exception):  # the client is dropped anyway
                 client.close()
 
     def _hold(self, message: Any) -> HeldMessage:

@@ -135,7 +135,7 @@ class QueueSubscription(Subscription):
     def close(self) -> None:
         connection, self.connection, self.consumers = self.connection, None, []
         if connection is not None:
-            with contextlib.suppress(Exception):
+            with contextlib.suppress(Exception):  # a broken connection cannot close cleanly, and is dropped anyway
                 connection.release()
 
     def _consumer(self, source: Source) -> QueueConsumer:

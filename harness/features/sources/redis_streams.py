@@ -369,7 +369,7 @@ class StreamSubscription(Subscription):
         client, self.client, self._stale = self.client, None, None
         self._reclaimed.clear()
         if client is not None:
-            with suppress(Exception):
+            with suppress(Exception):  # a broken connection cannot close cleanly, and is dropped anyway
                 client.close()
 
     # -- the sweep -----------------------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ class UniqueFilter(RelayFilter):
         return spec.find_step(UniqueStep) is not None
 
     def build_keys(self, job: UnsentJob) -> str | None:
-        with suppress(Exception):
+        with suppress(Exception):  # the application's key function can raise anything, which a worker will report
             if step := job.spec.find_step(UniqueStep):
                 return step.get_name(job.row, job.content.arguments)
         return None

@@ -152,7 +152,7 @@ def _end_transaction(observation: Observation, connection: Connection, *, commit
         try:
             connection.connection.rollback()
         except Exception:  # the connection is lost, and must not return to the pool
-            with suppress(Exception):
+            with suppress(Exception):  # the time limit is the error to report
                 connection.invalidate()
         raise
 

@@ -308,7 +308,7 @@ def _mark_revoked(harness: Runtime, key: Key, actor: str) -> None:
     """Tell the result backend that a job is cancelled, as are those that were merged into it. Never raises."""
     unique = harness.store.get(UniqueJobs)
     reason = f"cancelled by {actor}"
-    with suppress(Exception):
+    with suppress(Exception):  # the cancellation has committed, and each backend has its own errors
         backend = harness.app.backend
         backend.mark_as_revoked(key.job_id, reason)
         with harness.database.begin("read_merged") as session:

@@ -195,7 +195,7 @@ class SessionsObserver(JobObserver):
             attributes = vars(session)
             for name in _ENDINGS:
                 attributes.pop(name, None)
-            with suppress(Exception):
+            with suppress(Exception):  # the job's transaction has ended, and the other sessions have yet to be closed
                 session.close()
 
     def disconnect(self) -> None:

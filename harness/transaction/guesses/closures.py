@@ -433,7 +433,7 @@ def _has_only_grown(collection: Any, length: int, sample: list[Any]) -> bool:
 def _equal(first: object, second: object) -> bool:
     if first is second:
         return True
-    with suppress(Exception):
+    with suppress(Exception):  # the application's `__eq__` can raise anything
         return bool(first == second)
     return False
 

@@ -85,6 +85,6 @@ class Inspector:
     def prepare_fork(self) -> None:
         """Find out what a child will need in order to check its own connections."""
         job = self._transaction
-        with suppress(Exception):
+        with suppress(Exception):  # a failed probe must not fail the handler's fork
             self._pid = job.raw.run("SELECT pg_backend_pid()")[0][0] if job.can_query else get_backend_pid(job.raw)
             self.identify()

@@ -138,7 +138,7 @@ class OtherConnection:
 
     def _bind(self, sql: str, parameters: Any) -> str | None:
         """Return `sql` with its parameters filled in, which asyncio drivers cannot do."""
-        with suppress(Exception), closing(batching.open_cursor(self.raw)) as cursor:
+        with suppress(Exception), closing(batching.open_cursor(self.raw)) as cursor:  # drivers differ in their errors
             return get_text(cursor.mogrify(sql, parameters), self.raw)
         return None
 
@@ -230,7 +230,7 @@ class OtherConnection:
         try:
             yield
         except BaseException:
-            with suppress(Exception):
+            with suppress(Exception):  # the first error is the one to report
                 self._run("ROLLBACK")
             raise
         self._run("COMMIT")

@@ -118,7 +118,7 @@ def dry_run(run: Run, sql: str) -> DryRunResult:
 
 def read_digest(raw: Any, sql: str, parameters: Any) -> str | None:
     """Return a digest of a query's rows, in any order. None stands for an error, which has aborted the transaction."""
-    with suppress(Exception), closing(open_cursor(raw)) as cursor:
+    with suppress(Exception), closing(open_cursor(raw)) as cursor:  # drivers differ in their errors
         cursor.execute(_DIGEST.format(sql.rstrip("; \n")), parameters)
         return str(cursor.fetchone()[0])
     return None

@@ -68,6 +68,6 @@ class EngineTransaction(JobTransaction):
             self.raw.guard = TransactionGuard()
             self.raw.on_reply = None
         if self.discard or self.guard.seen.session_changed:
-            with suppress(Exception):
+            with suppress(Exception):  # the pool has yet to get its slot back
                 self._pooled.invalidate()
         self._pooled.close()

@@ -144,7 +144,7 @@ class Forwarder:
         """Drop the broker connection. The next message opens a new one."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            with suppress(Exception):
+            with suppress(Exception):  # a broken connection cannot close cleanly, and is dropped anyway
                 connection.release()
 
     def _publish(self, row: Row[Any]) -> Exception | None:

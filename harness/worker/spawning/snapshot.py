@@ -46,7 +46,7 @@ class Values:
         target.update(self.plain)
         for name, data in self.pickled.items():
             if _pickle(target.get(name)) != data:
-                with suppress(Exception):
+                with suppress(Exception):  # unpickling can raise anything, and the comparison names what is lost
                     target[name] = pickle.loads(data)
 
 
