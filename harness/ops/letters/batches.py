@@ -6,14 +6,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from sqlalchemy import Row
+from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.core.errors import Refused
 from harness.core.failpoints import failpoint
+from harness.core.failure import Reason
 from harness.core.outcome import Discarded, Events, Replayed
+from harness.core.reasons import CHECK_BEFORE_REPLAY, UNSTORABLE_KEY
 from harness.db.database import Database
-from harness.ops.letters.bulk_queries import BulkQueries
+from harness.schema.tables import Tables
 from harness.store.audit import Action
 from harness.store.fence import FenceState
 from harness.store.store import Store
@@ -22,11 +24,54 @@ log = logging.getLogger("harness")
 
 #: Dead letters per transaction.
 BATCH_SIZE = 100
+#: Leaves out the dead letters that `replay` always refuses.
+_NEED_A_STATEMENT = ", ".join(f"'{reason}'" for reason in (Reason.swallowed, *CHECK_BEFORE_REPLAY))
+CAN_BE_SENT = f"(d.deliveries > 0 OR d.body <> '') AND NOT starts_with(d.error_message, '{UNSTORABLE_KEY}')"
+
+
+class BatchQueries:
+    """Lock and update the fences of many dead letters at once."""
+
+    def __init__(self, tables: Tables) -> None:
+        self.letters = tables.dead_letters.fullname
+        self.fences = tables.processed_jobs.fullname
+        self.inbox = tables.inbox.fullname
+
+    def lock_replayable(self, session: Session, service: str, letter_ids: Sequence[int]) -> Sequence[Row[Any]]:
+        """Lock and return those dead letters whose replay needs no individual check, oldest first.
+
+        Locked rows are skipped, because waiting while holding other fences could deadlock with a worker.
+        """
+        # LATERAL and the scalar subquery keep to index lookups while the statistics predate a burst of failures.
+        fences = f"""
+            SELECT d.id FROM {self.letters} d, LATERAL (
+                SELECT FROM {self.fences} f WHERE f.job_id = d.job_id AND f.consumer = d.consumer AND f.state = 'dead'
+                FOR UPDATE SKIP LOCKED
+            ) fence WHERE d.id = ANY(:ids) AND d.service = :service"""
+        held = [*session.execute(text(fences), {"ids": letter_ids, "service": service}).scalars()]
+        # A separate statement, so that its snapshot is taken after the fences are locked.
+        ready = f"""
+            SELECT d.id, d.job_id, d.task, d.replays,
+                   CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
+            FROM {self.letters} d
+            WHERE d.id = ANY(:held) AND d.status = 'pending_review' AND d.reason NOT IN ({_NEED_A_STATEMENT})
+                AND {CAN_BE_SENT}
+              AND (SELECT 1 FROM {self.inbox} i WHERE i.consumer = d.consumer AND i.job_id = d.job_id) IS NULL
+            ORDER BY d.id FOR UPDATE OF d SKIP LOCKED"""
+        return session.execute(text(ready), {"held": held}).all() if held else []
+
+    def set_fences(self, session: Session, letter_ids: Sequence[int], state: FenceState, remember: float = 0.0) -> None:
+        """Update the fences that the caller has locked. See `Fence.set_state` for `remember`."""
+        query = f"""
+            UPDATE {self.fences} f SET state = :state, processed_at = now(),
+                remember = coalesce(nullif(CAST(:remember AS float8), 0), f.remember)
+            FROM {self.letters} d WHERE d.id = ANY(:ids) AND f.job_id = d.job_id AND f.consumer = d.consumer"""
+        session.execute(text(query), {"ids": letter_ids, "state": str(state), "remember": remember})
 
 
 def requeue_all(session: Session, store: Store, letter_ids: Sequence[int], actor: str, reason: str | None) -> None:
     """Write the replay and audit entry of each dead letter. Their fences must be locked, and they have no inbox row."""
-    store.get(BulkQueries).set_fences(session, letter_ids, FenceState.WAITING)
+    store.get(BatchQueries).set_fences(session, letter_ids, FenceState.WAITING)
     store.inbox.add_replays(session, letter_ids)
     store.dead_letters.audit_all(session, letter_ids, actor, Action.replayed, reason)
     store.dead_letters.replayed(session, letter_ids, actor)
@@ -38,7 +83,7 @@ def discard_all(session: Session, store: Store, letters: Sequence[Row[Any]], act
     for letter in letters:
         by_retention[store.remember(letter.task)].append(letter.id)
     for seconds, group in by_retention.items():
-        store.get(BulkQueries).set_fences(session, group, FenceState.DEAD, seconds)
+        store.get(BatchQueries).set_fences(session, group, FenceState.DEAD, seconds)
     letter_ids = [letter.id for letter in letters]
     store.dead_letters.audit_all(session, letter_ids, actor, Action.discarded, reason)
     store.dead_letters.discard(session, letter_ids, actor=actor, reason=reason)
@@ -71,7 +116,7 @@ class Batches:
         try:
             with self.database.begin("replay" if is_replay else "discard") as session:
                 self.store.fence.set_lock_timeout(session, self.wait_ms)
-                letters = self.store.get(BulkQueries).lock_replayable(session, self.service, letter_ids)
+                letters = self.store.get(BatchQueries).lock_replayable(session, self.service, letter_ids)
                 if [letter.id for letter in letters] != letter_ids:
                     raise Refused("Some of these dead letters need an individual check.")
                 if self.dry_run:

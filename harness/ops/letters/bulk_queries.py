@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Kind, Reason
-from harness.core.reasons import CHECK_BEFORE_REPLAY, UNSTORABLE_KEY, tracked_consumer
+from harness.core.failure import Kind
+from harness.core.reasons import tracked_consumer
+from harness.ops.letters.batches import CAN_BE_SENT
 from harness.ops.letters.cause_queries import Retries
 from harness.schema import capabilities
 from harness.schema.tables import ALL_TENANTS, Tables, Tenants
 from harness.store.audit import Action
 from harness.store.dead_letters import CONFIRMED
-from harness.store.fence import FenceState
 
 #: Seconds for which an operation is leased.
 LEASE = 60
@@ -33,9 +33,6 @@ RETRY_LOOKAHEAD = 1000
 LAST_FAILURE = "(failures -> CASE WHEN failures -> -1 -> 'lost' IS NULL THEN -1 ELSE -2 END)"
 #: Matches the inbox rows whose latest attempt ended in an error.
 HAS_FAILED = f"failures <> '[]' AND {LAST_FAILURE} ->> 'kind' NOT IN ('{Kind.not_ready}', '{Kind.retry_later}')"
-#: Leaves out the dead letters that `replay` always refuses.
-_NEED_A_STATEMENT = ", ".join(f"'{reason}'" for reason in (Reason.swallowed, *CHECK_BEFORE_REPLAY))
-_CAN_BE_SENT = f"(d.deliveries > 0 OR d.body <> '') AND NOT starts_with(d.error_message, '{UNSTORABLE_KEY}')"
 
 
 class ActState(StrEnum):
@@ -318,41 +315,10 @@ class BulkQueries:
             SELECT d.id, d.task, CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
             FROM {self.rows} b JOIN {self.letters} d ON d.id = b.letter_id
             WHERE b.act_id = :act AND b.letter_id = ANY(:held) AND b.result IS NULL
-              AND d.status = 'pending_review' AND d.replays = b.replays AND {_CAN_BE_SENT}
+              AND d.status = 'pending_review' AND d.replays = b.replays AND {CAN_BE_SENT}
               AND NOT EXISTS (SELECT FROM {self.inbox} i WHERE i.consumer = d.consumer AND i.job_id = d.job_id)
             ORDER BY d.id"""
         return session.execute(text(ready), {"act": act_id, "held": held}).all() if held else []
-
-    def lock_replayable(self, session: Session, service: str, letter_ids: Sequence[int]) -> Sequence[Row[Any]]:
-        """Lock and return those dead letters whose replay needs no individual check, oldest first.
-
-        Locked rows are skipped, because waiting while holding other fences could deadlock with a worker.
-        """
-        # LATERAL and the scalar subquery keep to index lookups while the statistics predate a burst of failures.
-        fences = f"""
-            SELECT d.id FROM {self.letters} d, LATERAL (
-                SELECT FROM {self.fences} f WHERE f.job_id = d.job_id AND f.consumer = d.consumer AND f.state = 'dead'
-                FOR UPDATE SKIP LOCKED
-            ) fence WHERE d.id = ANY(:ids) AND d.service = :service"""
-        held = [*session.execute(text(fences), {"ids": letter_ids, "service": service}).scalars()]
-        # A separate statement, so that its snapshot is taken after the fences are locked.
-        ready = f"""
-            SELECT d.id, d.job_id, d.task, d.replays,
-                   CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
-            FROM {self.letters} d
-            WHERE d.id = ANY(:held) AND d.status = 'pending_review' AND d.reason NOT IN ({_NEED_A_STATEMENT})
-                AND {_CAN_BE_SENT}
-              AND (SELECT 1 FROM {self.inbox} i WHERE i.consumer = d.consumer AND i.job_id = d.job_id) IS NULL
-            ORDER BY d.id FOR UPDATE OF d SKIP LOCKED"""
-        return session.execute(text(ready), {"held": held}).all() if held else []
-
-    def set_fences(self, session: Session, letter_ids: Sequence[int], state: FenceState, remember: float = 0.0) -> None:
-        """Update the fences that `take` locked. See `Fence.set_state` for `remember`."""
-        query = f"""
-            UPDATE {self.fences} f SET state = :state, processed_at = now(),
-                remember = coalesce(nullif(CAST(:remember AS float8), 0), f.remember)
-            FROM {self.letters} d WHERE d.id = ANY(:ids) AND f.job_id = d.job_id AND f.consumer = d.consumer"""
-        session.execute(text(query), {"ids": letter_ids, "state": str(state), "remember": remember})
 
     def note_all(self, session: Session, act_id: int, letter_ids: Sequence[int], result: str) -> None:
         """Record the result for the dead letters that `take` returned."""

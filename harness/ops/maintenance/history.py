@@ -1,45 +1,22 @@
-"""Prune the run history, and erase a subject's runs from it."""
+"""Erase a subject's runs from the run history."""
 
 import re
 from time import sleep
 
-from harness.core.outcome import Pruned
 from harness.features.history import recorder
 from harness.features.history.queries import RunBatches
 from harness.features.history.values import RunFilter
 from harness.ops.access.scope import Scope
 from harness.ops.maintenance.erasure_queries import Subject
 from harness.ops.maintenance.lineage import Lineage
-from harness.runtime import Runtime
 from harness.schema.tables import PageCursor
 
-#: Batches that one transaction deletes, and that it rewrites.
-PRUNED_AT_ONCE = 1000
+#: Batches that one transaction rewrites.
 REWRITTEN_AT_ONCE = 50
 UNREACHABLE_WORKERS = (
     "A worker that cannot reach PostgreSQL may still hold runs, and will record them later. If there is one, erase "
     "again after it has reconnected."
 )
-
-
-def prune_history(harness: Runtime) -> int:
-    """Delete the batches beyond the history's age and size, even if it is off now, and return their number."""
-    settings = harness.settings
-    batches = harness.store.get(RunBatches)
-    with harness.database.begin("prune_plan") as session:
-        if not batches.is_available(session, "SELECT, DELETE"):
-            return 0
-        expiry = batches.find_expiry(session, settings.service, settings.history_ttl, settings.history_max_bytes)
-    total = 0
-    deleted = PRUNED_AT_ONCE
-    while deleted == PRUNED_AT_ONCE:
-        with harness.database.begin("prune_history") as session:
-            harness.store.fence.set_lock_timeout(session, 5000)
-            deleted = batches.prune(session, settings.service, expiry, PRUNED_AT_ONCE)
-        total += deleted
-    if total:
-        harness.events.emit(Pruned(batches.table.name, total, settings.service))
-    return total
 
 
 def has_history(scope: Scope) -> bool:

@@ -27,9 +27,6 @@ from harness.features.once.queries import OnceFences, Retention
 from harness.features.sources.queries import ReceivedMessages
 from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
-from harness.ops.alerts.queries import Alerts
-from harness.ops.letters.bulk_queries import BulkQueries
-from harness.ops.letters.cause_queries import Causes
 from harness.store.activity import Activity
 from harness.store.audit import Action
 from harness.store.fence_pruning import ExpiredFences, FencePruning
@@ -289,25 +286,20 @@ class _PruneRun:
                 self.counts["failed"] += 1
 
     def leftovers(self) -> None:
-        """Delete old heartbeats, counters, bulk operations, ordering positions, causes and alerts."""
+        """Delete old heartbeats, counters, ordering positions and the keys of limits."""
         try:
             with self.database.begin("prune_heartbeats") as session:
                 self.store.heartbeats.prune(session, self.service)
                 Activity(self.store.schema).prune(session, self.service)
-            with self.database.begin("prune_bulk") as session:
-                self.store.get(BulkQueries).prune(session, self.service)
             after: int | None = 0
             while after is not None:
                 with self.database.begin("prune_order") as session:
                     after = self.store.order.forget_positions(session, self.service, after, BATCH)
             self.limits()
-            with self.database.begin("prune_causes") as session:
-                self.store.get(Causes).prune(session, self.service)
-                self.store.get(Alerts).prune(session, self.service)
         except DatabaseUnavailable:
             raise
         except Exception as error:
-            log.error("prune: cannot delete old heartbeats, ordering positions and causes: %s", error)
+            log.error("prune: cannot delete old heartbeats, ordering positions and keys of limits: %s", error)
             self.counts["failed"] += 1
 
     def limits(self) -> None:
