@@ -4,7 +4,7 @@ import logging
 import sys
 from functools import cache
 
-NAMES = ("harness", "harness.alerts", "harness.audit", "harness.core.outcome", "harness.events")
+NAMES = ("harness", "harness.alerts", "harness.audit", "harness.events")
 
 
 @cache
