@@ -22,6 +22,7 @@ from harness.delivery.conflicts import conflict_failure
 from harness.delivery.context import Conflict, Failed, HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
+from harness.jobs.success_hooks import ResultUnknown, has_success_hook
 from harness.store.inbox import Arrival
 
 if TYPE_CHECKING:
@@ -60,6 +61,8 @@ def run_eagerly(task: JobBase, args: Sequence[Any], kwargs: Mapping[str, Any]) -
         case Completed(result):
             return result
         case Duplicate(stored):
+            if not step.is_known_result(step.decode_result(stored)) and has_success_hook(task):
+                raise ResultUnknown
             return step.first_result(stored)
         case Conflict(known, mine, has_run):
             raise HarnessError(conflict_failure(job_id, known, mine, has_run=has_run).message)

@@ -56,6 +56,14 @@ def test_duplicate_calls_no_hook_if_its_result_was_not_stored(shop, job, outcome
     assert "done None" not in shop.notes(job_id)
 
 
+@pytest.mark.parametrize(("outcome", "hooks"), [("object", 1), ("json", 2)])
+def test_applied_duplicate_calls_its_success_hook_only_with_the_first_result(shop, outcome, hooks):
+    job_id = uuid4().hex
+    for _ in range(2):
+        assert not shop.report.apply([outcome], task_id=job_id).failed()
+    assert len([note for note in shop.notes(job_id) if note.startswith("done")]) == hooks
+
+
 def test_duplicate_of_a_job_that_returns_none_calls_its_hooks_despite_ignore_result(shop):
     assert shop.notes(send_in_turn(shop, shop.ignored, "none", "none")) == ["running", "done None"] * 2
 
