@@ -12,7 +12,7 @@ from celery import Celery
 from sentry_sdk.integrations.celery import CeleryIntegration
 from sentry_sdk.integrations.redis import RedisIntegration
 from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
-from sqlalchemy import text
+from sqlalchemy import event, text
 from sqlalchemy.orm import Session
 
 from harness import Harness, Policy, Unique
@@ -71,6 +71,12 @@ def charge(session: Session, card: str) -> None:
     with redis.Redis.from_url(os.environ["REDIS_URL"]) as cache:
         cache.get(card)
     pay(card)
+
+
+@harness.job(name="confirm")
+def confirm(session: Session, card: str) -> None:
+    session.execute(text("SELECT 1"))
+    event.listen(session, "after_commit", lambda _: pay(card))
 
 
 @harness.job(name="crash", policy=Policy(stop=lambda _: True, reason="tests"))

@@ -55,6 +55,29 @@ def seen(servers, tmp_path_factory):
     return SimpleNamespace(own=read_own(), events=read("event"), spans=read("span"))
 
 
+@pytest.mark.parametrize("is_on", [True, False])
+def test_failed_job_or_callback_sends_no_argument_or_message(servers, database, tmp_path, is_on):
+    (file := tmp_path / "sent").touch()
+    broker = servers.redis_url()
+    environment = {"SENTRY_FILE": str(file), "REDIS_URL": broker}
+    worker = Worker(broker, database, tmp_path / "log", concurrency=1, environment=environment, harness_sentry=is_on)
+    worker.app = "tests.compat.versions.sentry_app"
+    try:
+        worker.start()
+        with client(broker) as sender:
+            for task in ("confirm", "charge", "tracked"):
+                sender.send_task(task, [CARD], task_id=task)
+        until(lambda: '"celery_task_id": "tracked"' in file.read_text(), 90, "the last task's own event")
+    finally:
+        worker.end()
+    events = [line["event"] for line in map(json.loads, file.read_text().splitlines()) if "event" in line]
+    of_jobs = [event for event in events if event.get("tags", {}).get("celery_task_id") != "tracked"]
+    assert [event["logger"] for event in of_jobs] == (["harness"] if is_on else []), "the callback's is sent later"
+    assert CARD not in json.dumps(of_jobs)
+    assert "callback of job confirm raised Declined" in worker.text()
+    assert "cannot charge" not in worker.text().partition("Task tracked[")[0]
+
+
 def list_own_frames(exception):
     frames = exception["stacktrace"]["frames"]
     return [(frame["function"], frame["context_line"].strip()) for frame in frames if frame["in_app"]]
