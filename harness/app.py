@@ -251,9 +251,7 @@ class Harness(Controls):
         Raises:
             SignatureError: A parameter can be neither sent nor injected.
             ConfigError: The options contradict each other, such as external effects without a time limit.
-            UsageError: The handler is not a function, or an option is misspelt or has the wrong type. For `atomic`,
-                `on_expired`, `status`, `unique` and `limits`, which may be the application's own attributes, either
-                mistake only logs a warning.
+            UsageError: The handler is not a function, or an option is misspelt or has the wrong type.
         """
         from harness.jobs.handlers import check_function, reject_duplicate_name
         from harness.jobs.task import JobTask
@@ -471,8 +469,8 @@ class Harness(Controls):
                     session.add(Invoice(**row.fields))
 
         The fence commits or rolls back with the writes, so they happen exactly once across retries, redeliveries and
-        replays. A direct call of a task has no ID, and always gets True. If another task calls it, pass that
-        task's ID as `job_id`.
+        replays. A task that another task calls as a function uses the caller's fences. Any other direct call has no
+        ID, and always gets True.
 
         Args:
             session: As for `enqueue`. It must be in a transaction. Await the call if it is asynchronous.

@@ -107,8 +107,8 @@ def _subject(row: dict[str, Any]) -> str:
 def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
     """Show one audit entry.
 
-    A `dead_lettered` entry retains the message and failures, even after the dead letter is deleted. Secrets are masked,
-    and the read is audited.
+    A `dead_lettered` entry retains the message and failures for harness_audit_messages_ttl. Secrets are masked, and
+    the read is audited.
     """
     admin = current_admin(actor)
     row = admin.audit_log.get(audit_id, payload=may_read_payloads(admin, reveal=reveal), reveal=reveal)
