@@ -52,14 +52,8 @@ MISTAKES = """\
 ## Misspelt options
 
 As in Celery, an unknown keyword becomes an attribute of the task. A keyword that resembles an option, or a value of the
-wrong type, raises `UsageError`. If it is your own attribute, rename it.
-
-| Example | When the job is defined |
-|---|---|
-| `locks="a"`, `atomc=False`, `atomic="false"` | Raises `UsageError` |
-| `unique = True` on a base class that was written for plain tasks | Raises `UsageError`, because it could be either |
-| `retries=3`, `timeout=60` | Nothing. The [check](checks.md) `ignored-options` reports these two names |
-| `limit=5`, whose value would not suit `limits` | Nothing. It counts as your own attribute |
+wrong type, raises `UsageError`. If it is your own attribute, rename it. The [check](checks.md) `ignored-options`
+reports the options of other queues, such as `retries=3`.
 """
 
 
@@ -68,12 +62,10 @@ def job_options() -> str:
     placed = [name for names, _ in SECTIONS.values() for name in names.split()]
     if sorted(placed) != sorted(options):
         raise ValueError(f"SECTIONS must list each option once: {set(placed) ^ set(options)}")
-    rows = ["| Subject | Options |", "|---|---|"]
     parts = []
     for title, (names, guides) in SECTIONS.items():
-        rows.append(f"| {title} | {', '.join(map(_link, names.split()))} |")
         parts += [f"## {title}\n\nSee {guides}.\n", *(_describe(options[name]) for name in names.split())]
-    return "\n".join([INTRODUCTION, *rows, "", *parts, MISTAKES])
+    return "\n".join([INTRODUCTION, *parts, MISTAKES])
 
 
 def _describe(option: Option) -> str:

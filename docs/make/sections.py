@@ -2,10 +2,10 @@
 
 AUDIT = """## Audit entries and seals
 
-- `dead_lettered` keeps the message and errors, which `harness audit show` prints even after the dead letter is deleted.
+- `dead_lettered` keeps the message and errors until
+  [they expire](../howto/privacy.md#expiring-the-audit-logs-messages).
 - `viewed` and `revealed` record a read of arguments. A list writes one entry per tenant, with the IDs in `details`.
 - `edited` has the names of the changed arguments and the new job's ID, but no values.
-- `erased` has the IDs of the descendants whose messages the erasure found.
 - `bulk` records a bulk operation. Each of its dead letters also gets its own entry.
 
 The seals of the [audit log](../howto/audit.md) have this format:
@@ -36,8 +36,7 @@ The function returns the ID and state. It also accepts `args`, `delay`, `eta`, `
 `ordering_key`, `correlation_id` and `consumer`.
 
 The arguments are [validated](../howto/typing.md#validation) only when the job runs. A known ID fails with SQLSTATE
-23505 if the arguments differ, and with 0A000 if SQL cannot compare them. That happens only with unusual values,
-such as a NUL character.
+23505 if the arguments differ, and with 0A000 if SQL cannot compare them.
 
 The role needs these privileges:
 
@@ -57,22 +56,20 @@ task.
 """
 
 SCRAPES = """\
-A scrape is cached for three seconds, and returns within eight even if a server is unavailable. Without `--port`, the
-command then exits with 4. Once the inbox has 1,000 rows, its counts are cached for 15 seconds, or for one second per
-2,000 rows if that is longer. On `harness://`, queue depths come from those counts, so they lag too."""
+A scrape is cached for three seconds, and returns within eight even if a server is unavailable. The counts of a large
+inbox are cached for 15 seconds or more. On `harness://`, queue depths come from those counts, so they lag too."""
 
 PROBES = """## Probes
 
-A worker's metrics port answers even while all its processes are busy. On the solo, threads and gevent pools, a C
-extension that holds the GIL delays the answer. The probes ignore stopped work.
+A worker's metrics port answers even while all its processes are busy. On any pool but prefork, a C extension that
+holds the GIL delays the answer.
 
 `/live` returns 200 if the event loop ran in the last minute, or the worker is reconnecting. The solo pool always passes
 that test. On `harness://`, the worker must also have read its queues in that minute, unless PostgreSQL is down or
 cannot write.
 
-`/ready` returns 200 if the health checks pass. They run every 10 seconds, or every 30 for healthy tables and
-heartbeats. On `harness://`, the worker must also have read its queues in the last 15 seconds. On gevent, a task that
-never yields makes it fail.
+`/ready` returns 200 if the health checks pass, which run every 10 to 30 seconds. On `harness://`, the worker must also
+have read its queues in the last 15 seconds.
 """
 
 FIGURES = """## The console's figures
@@ -80,12 +77,11 @@ FIGURES = """## The console's figures
 - A queue's *depth* counts the messages that no worker has reserved. Trends show its maximum, sampled every 30 seconds.
 - Its *latency* is the age of the next message on Redis, and on RabbitMQ the wait of a run that started in the last
   minute. Retries and scheduled tasks are not measured.
-- A run's *wait* lasts from its sending, or its due time, to its start. It is not measured for replays and redeliveries,
-  or for a tracked task whose sender does not set `track`. Its *duration* is measured only if it returned.
+- A run's *wait* lasts from its sending, or its due time, to its start. A tracked task's is measured only if its sender
+  sets `track`.
 - *Throughput* counts the finished runs of jobs and tracked tasks. Failures include swallowed errors, and runs that
   are terminated or presumed lost.
-- A count is *unknown*, or ends in `+`, if the broker does not answer, a silent worker held more than it listed, or two
-  workers share a name. Workers report every five seconds, so one that is killed loses its last counts.
+- A count is *unknown*, or ends in `+`, if the broker or a worker has not reported all of it.
 
 | The overview says | When |
 |---|---|

@@ -70,18 +70,12 @@ DIFFERENCES = [
     Difference(
         "Queue names",
         "All services of one schema share them, whatever `global_keyprefix` says. If a service has ever had a worker "
-        "for a queue, other services' workers [leave its rows there alone](../howto/several-apps.md). A message from "
-        "another service starts within about five seconds",
+        "for a queue, other services' workers [leave its rows there alone](../howto/several-apps.md)",
         expand(redis="global_keyprefix fanout_prefix", setting="broker_vhost"),
     ),
     Difference(
         "Remote control, events and `Broadcast` queues",
-        "They stay within one service, and reach only the workers that are connected. Each message is a row of "
-        "`broadcasts` for about a minute, which `harness erase` does not search",
-    ),
-    Difference(
-        "Message size",
-        "A body above 128 MiB raises `UsageError`. The transport option `max_message_size` changes that, in bytes",
+        "They stay within one service, and reach only the workers that are connected",
     ),
     Difference(
         "Priorities",
@@ -120,8 +114,7 @@ DIFFERENCES = [
     ),
     Difference(
         "`revoke`",
-        "It is also written to the waiting rows, whatever its `destination`, so it outlasts the workers. With "
-        "`task_protocol = 1`, only the workers remember it",
+        "It is also written to the waiting rows, so it outlasts the workers, except with `task_protocol = 1`",
     ),
     Difference(
         "`harness cancel`",
@@ -130,16 +123,13 @@ DIFFERENCES = [
     ),
     Difference(
         "`request.properties`",
-        "It lacks `body_encoding`, and `delivery_tag` is a number. A header of a type that kombu's JSON rejects "
-        "arrives as its `repr`",
+        "It lacks `body_encoding`, and `delivery_tag` is a number.",
         expand(request="properties message request_dict"),
     ),
-    Difference("`basic_get`", "It raises `UsageError`. Consume the queue instead"),
     Difference(
         "A frozen server",
-        "A sender waits 10 seconds, or as long as the transport option `socket_timeout` says. It then resends on a "
-        "new connection, and raises `OperationalError` when its retries are used up. As on Redis, a plain task runs "
-        "twice if its first send had arrived after all.",
+        "A sender waits 10 seconds, or as long as the transport option `socket_timeout` says. It then resends, "
+        "so a plain task can run twice",
         expand(redis="socket_timeout"),
     ),
     Difference(
@@ -152,20 +142,6 @@ DIFFERENCES = [
         ),
     ),
     Difference("Flower", "Its Broker page cannot read the queues. The console shows their depths"),
-    Difference(
-        "Many workers on one queue",
-        "The workers take turns to look for new messages, so a message may wait up to one second for an idle worker",
-    ),
-    Difference(
-        "A transaction pooler",
-        "`LISTEN` is unavailable, so workers poll: for messages every `harness_relay_poll`, and for remote control "
-        "five times a second",
-    ),
-    Difference(
-        "The relay",
-        "There is no process, and `harness_relay` is ignored. Elected workers do its periodic work in a thread",
-    ),
-    Difference("The solo pool", "It blocks until an early acknowledgement has committed, even during an outage"),
     Difference(
         "The gevent pool",
         "As with any query through psycopg2, a task's send blocks the other greenlets, also during an outage",

@@ -3,36 +3,37 @@
 import re
 from pathlib import Path
 
-from harness.ops.checks.finding import AtStartup, Check
+from harness.ops.checks.finding import AtStartup, Check, Severity
 from harness.ops.checks.run import CHECKS
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "checks.md"
 PLACE = re.compile(r"(<!-- checks: [^\n]*-->\n).*?(<!-- /checks -->)", re.S)
 
 
-#: The heading of the checks that a starting worker treats in each way.
-HEADINGS = {
-    AtStartup.exits: "Checks that stop a worker if they are broken",
-    AtStartup.logs: "Checks that a worker only logs",
-    AtStartup.corrects: "Checks that a worker corrects",
-    AtStartup.skipped: "Checks that only the command runs",
-}
-
-
 def table() -> str:
-    """Render one table for each role in worker startup."""
-    sections = []
-    for start in AtStartup:
-        checks = [check for check in CHECKS.values() if check.start is start]
-        lines = [f"### {HEADINGS[start]}", "", "| Check | Subject | Consequence |", "|---|---|---|"]
-        sections.append("\n".join([*lines, *map(_row, checks)]) + "\n")
-    return "\n".join(sections)
+    """Render the checks that can be broken, by what a starting worker does, and then the others."""
+    breakable = [check for check in CHECKS.values() if _describe_breaks(check)]
+    fatal = [check for check in breakable if check.start is AtStartup.exits]
+    others = [check for check in CHECKS.values() if check not in breakable]
+    return "\n".join(
+        [
+            _render_breakable("Checks that stop a worker if they are broken", fatal),
+            _render_breakable("Other checks that can be broken", [each for each in breakable if each not in fatal]),
+            "### Checks that at most warn\n",
+            *(f"- `{check.name}`: {check.about}" for check in others),
+            "",
+        ]
+    )
 
 
-def _row(check: Check) -> str:
-    """Render a check with the consequence of each diagnosis. The command prints the fixes."""
-    results = [f"**{diagnosis.verdict}:** {diagnosis.means}" for diagnosis in check.diagnoses]
-    return f"| `{check.name}` | {_cell(check.about)} | {_cell('<br>'.join(results))} |"
+def _render_breakable(heading: str, checks: list[Check]) -> str:
+    rows = [f"| `{check.name}` | {_cell(check.about)} | {_cell(_describe_breaks(check))} |" for check in checks]
+    return "\n".join([f"### {heading}", "", "| Check | Subject | If it is broken |", "|---|---|---|", *rows, ""])
+
+
+def _describe_breaks(check: Check) -> str:
+    """Return the consequence of each broken result. The command prints those of the warnings, and every fix."""
+    return "<br>".join(each.means for each in check.diagnoses if each.verdict is Severity.broken)
 
 
 def _cell(text: str) -> str:
