@@ -1,5 +1,6 @@
 """Let the harness reuse an idle connection of the application's engine."""
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -7,8 +8,9 @@ from typing import Any
 from sqlalchemy import URL, Engine, QueuePool
 
 from harness.db.database import Database
-from harness.db.deadlines import apply_time_limit
+from harness.db.deadlines import TIMEOUT, apply_time_limit
 from harness.db.drivers import TxStatus, get_status
+from harness.db.errors import DatabaseUnavailable
 from harness.transaction.app_connections import AppConnections, ignore_errors
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
 from harness.transaction.sqlalchemy.sessions_adapter import intercept_checkouts
@@ -24,9 +26,13 @@ class EngineConnections(AppConnections):
     @contextmanager
     def take_idle(self) -> Iterator[Any]:
         pooled = None
+        began = time.monotonic()
         with ignore_errors():  # the harness's own connection reports an outage, and needs no listener's consent
             pooled = self._check_out()
         if pooled is None:
+            # The harness's own connection would wait as long again. libpq's timeout can end early.
+            if (limit := TIMEOUT.get()) and time.monotonic() - began > limit / 2:
+                raise DatabaseUnavailable("The application's engine got no connection in time.")
             yield None
             return
         raw = pooled.dbapi_connection

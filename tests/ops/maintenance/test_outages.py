@@ -75,7 +75,6 @@ def test_run_on_the_applications_engine_gives_up_too(proxy, caplog, pool):
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="The app's engine and the harness's each get the timeout")
 def test_run_waits_for_only_one_connection_to_a_silent_server(proxy):
     engine = create_engine(with_driver(proxy.url))
     app = Celery("shop", broker="memory://", set_as_current=False)
