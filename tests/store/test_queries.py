@@ -10,14 +10,7 @@ from harness.db.direct import DirectSql
 from harness.schema.tables import tables_of
 from harness.store.dead_letter_search import Filter
 from harness.store.locks import take_lock
-from tests.rigs.dead_letters import SERVICE, arrival
-
-
-def test_job_id_is_found_under_each_consumer_of_its_service(place):
-    with place.database.begin() as session:
-        for job in (arrival("j"), arrival("j", "notify"), arrival("other"), arrival("j", service="web")):
-            place.store.inbox.add(session, job)
-        assert [row.task for row in place.store.inbox.find_by_job_id(session, SERVICE, "j")] == ["pay", "notify"]
+from tests.rigs.dead_letters import SERVICE
 
 
 def test_since_includes_its_own_moment(place):

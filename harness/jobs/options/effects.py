@@ -1,9 +1,10 @@
 """`effects=`, `claim_margin=` and `unknown=`: handlers that act outside the database."""
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any, Literal
 
 from celery.exceptions import Ignore, MaxRetriesExceededError
+from pydantic import Field
 
 from harness.core.errors import Cancelled, ConfigError, NotReady, Permanent, RetryLater, SignatureError
 from harness.core.failure import ErrorMatchers, Kind, classify, is_among
@@ -11,8 +12,6 @@ from harness.delivery.types import External
 from harness.jobs.options.option import Definition, Option, no_fields
 from harness.jobs.options.values import ERRORS, Errors, reject_async_predicates
 from harness.transaction.changes import MAX_LINKS
-
-_KINDS = '"database", "external" or "none"'
 
 
 def _is_positive(value: object) -> bool:
@@ -22,8 +21,6 @@ def _is_positive(value: object) -> bool:
 def _check_effects(effects: Any, definition: Definition) -> None:
     name = definition.name
     values = definition.values
-    if effects not in ("database", "external", "none"):
-        raise ConfigError(f"Job {name}: effects must be {_KINDS}, got {effects!r}.")
     if effects != "external":
         return
     if values["together"] is not None:
@@ -38,11 +35,6 @@ def _check_effects(effects: Any, definition: Definition) -> None:
         )
     if definition.signature.batch_parameter is not None:
         raise SignatureError(f"Job {name} cannot take a Batch: external jobs are claimed one by one.")
-
-
-def _check_margin(margin: Any, definition: Definition) -> None:
-    if definition.values["effects"] == "external" and not _is_positive(margin):
-        raise ConfigError(f"Job {definition.name}: claim_margin={margin!r} must be a positive number of seconds.")
 
 
 def _check_unknown(errors: ErrorMatchers | None, definition: Definition) -> None:
@@ -89,18 +81,11 @@ def _build_external(effects: str, definition: Definition) -> dict[str, Any]:
     return {"external": External(limit, margin, unknown or (), _UnknownErrors(unknown, _list_safe_errors(definition)))}
 
 
-class _CheckedLater(Option):
-    """An option whose `check` validates it, because an invalid value has always raised `ConfigError`."""
-
-    def read(self, job: Any) -> Any:
-        return self.find(job)
-
-
-EFFECTS = _CheckedLater(
+EFFECTS = Option(
     name="effects",
-    type=str,
+    type=Literal["database", "external", "none"],
     default="database",
-    expected=_KINDS,
+    expected='"database", "external" or "none"',
     doc='`"external"` for a handler that acts outside the database, such as charging a card. A run with an unknown '
     "outcome becomes an `outcome_unknown` dead letter instead of being repeated. It requires a `time_limit` or "
     '`atomic=False`. `"none"` declares that the work outside the transaction is safe to repeat. Both allow writes '
@@ -110,14 +95,13 @@ EFFECTS = _CheckedLater(
     fields=_build_external,
     from_plain_classes=True,
 )
-CLAIM_MARGIN = _CheckedLater(
+CLAIM_MARGIN = Option(
     name="claim_margin",
-    type=float,
+    type=Annotated[float, Field(gt=0, allow_inf_nan=False)],
     default=30.0,
     expected="a positive number of seconds",
     doc="seconds after the time limit until an external job's claim expires. Defaults to 30.",
     shares_transaction=True,
-    check=_check_margin,
     fields=no_fields,
     from_plain_classes=True,
 )

@@ -10,7 +10,7 @@ from celery import Celery
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness import Harness, Job, JobTask, OutcomeUnknown
+from harness import Harness, Job, JobTask, OutcomeUnknown, UsageError
 from harness.core.errors import ConfigError
 from harness.core.failure import Reason
 from harness.core.ids import idempotency_key
@@ -40,13 +40,13 @@ def harness(database: str) -> Iterator[Harness]:
         ({"effects": "external"}, "time_limit=None"),
         ({"effects": "external", "time_limit": 0}, "time_limit=0"),
         ({"effects": "external", "time_limit": float("inf")}, "time_limit=inf"),
-        ({"effects": "outside"}, "effects must be .* got 'outside'"),
+        ({"effects": "outside"}, "effects='outside': it must be"),
         ({"effects": "external", "time_limit": 30, "claim_margin": 0}, "claim_margin=0"),
         ({"unknown": (OSError,)}, "unknown= is for jobs"),
     ],
 )
 def test_invalid_options_are_rejected_at_definition(harness: Harness, options: dict[str, Any], fragment: str) -> None:
-    with pytest.raises(ConfigError, match=fragment):
+    with pytest.raises((ConfigError, UsageError), match=fragment):
 
         @harness.job(name="wrong", shared=False, **options)
         def wrong() -> None: ...
