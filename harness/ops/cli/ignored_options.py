@@ -3,6 +3,7 @@
 from collections import Counter
 
 import click
+from click.core import ParameterSource
 
 
 def reject_ignored_options(command: click.Command, parent: click.Context, name: str, args: list[str]) -> None:
@@ -20,3 +21,11 @@ def reject_ignored_options(command: click.Command, parent: click.Context, name: 
         if misplaced := [each.opts[0] for each in options if each.expose_value]:
             ctx.fail(f"{misplaced[0]} does not apply to `{rest[0]}`, whose own options follow its name.")
         reject_ignored_options(inner, ctx, rest[0], rest[1:])
+
+
+def reject_options(*flags: str, why: str) -> None:
+    """Raise UsageError if the current command was given one of these options. `why` follows "does not apply"."""
+    ctx = click.get_current_context()
+    for option in ctx.command.params:
+        if option.opts[0] in flags and ctx.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE:
+            ctx.fail(f"{option.opts[0]} does not apply {why}. Nothing was done.")

@@ -19,6 +19,7 @@ from harness.core.reasons import is_tracked
 from harness.core.state import TIMED, Wait
 from harness.core.text import masked, short_type
 from harness.ops.admin import Admin
+from harness.ops.cli.ignored_options import reject_options
 from harness.ops.cli.inbox import due, format_due, list_waiting
 from harness.ops.cli.runs import run_json, write_runs
 from harness.ops.cli.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
@@ -113,6 +114,7 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
     """
     admin = current_admin(actor)
     if stack:
+        reject_options("--full", "--reveal", why="with --stack")
         _show_stacks(admin, job_id, as_json)
         return
     payload = (full or as_json or reveal) and may_read_payloads(admin, reveal=reveal)

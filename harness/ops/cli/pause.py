@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from harness.core.quoting import escape
+from harness.ops.cli.ignored_options import reject_options
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
@@ -64,6 +65,7 @@ def pause(
     """
     harness = current_harness()
     if what is None:
+        reject_options("--reason", "--until", "--for", "--rate", why="without something to pause, such as job:NAME")
         _list(current_admin().pausing.find(), as_json)
         return
     if reason is None:
@@ -126,6 +128,7 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
         job_id = current_admin(actor).system.run_scheduled(entry, note)
         write_json({"entry": entry, "job_id": job_id}) if as_json else write_line(f"{entry} runs now: job {job_id}")
         return
+    reject_options("--note", why="without --run")
     found = current_admin().system.schedule()
     if as_json:
         write_json([{name: getattr(each, name) for name in each.__dataclass_fields__} for each in found])

@@ -8,6 +8,7 @@ from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.features.sources import receiver
 from harness.features.sources.source import chosen_sources
 from harness.features.sources.webhooks import Http
+from harness.ops.cli.ignored_options import reject_options
 from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, current_harness, fail
 from harness.ops.watch import run_watch
 from harness.runtime import Runtime
@@ -51,6 +52,8 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
 
     Webhooks need a separate process with --http.
     """
+    if not http:
+        reject_options("--host", "--port", why="without --http")
     harness = current_harness()
     harness.app.loader.import_default_modules()
     harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)
@@ -107,6 +110,10 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
     With --port, serves them until SIGTERM or Ctrl-C. One process per service is enough. Metrics of an unavailable
     server are omitted, as harness_scrape_success shows.
     """
+    if port is None:
+        reject_options("--host", why="without --port")
+    else:
+        reject_options("--openmetrics", why="with --port, where the client chooses the format")
     harness = current_harness()
     if find_spec("prometheus_client") is None:
         fail("prometheus_client is not installed. Install it: pip install 'prometheus-client>=0.20'")
