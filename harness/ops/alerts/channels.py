@@ -304,6 +304,8 @@ def _key_incident(plugin: Any, alert_key: str) -> str | None:
         return None
     setattr(plugin, attribute, alert_key)
     plugin.action = "map"  # a failure triggers, a success resolves
+    if type(plugin).__name__ == "NotifySIGNL4":
+        plugin.status = None  # its URL's status would override the action
     return attribute
 
 

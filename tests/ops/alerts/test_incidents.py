@@ -50,6 +50,14 @@ def test_splunk_on_call(vendor: Receiver) -> None:
     assert sent == [("a", "CRITICAL"), ("b", "CRITICAL"), ("a", "RECOVERY")]
 
 
+def test_signl4_resolves_although_its_url_has_a_status(vendor: Receiver, monkeypatch) -> None:
+    from apprise.plugins.signl4 import NotifySIGNL4
+
+    monkeypatch.setattr(NotifySIGNL4, "notify_url", vendor.url)
+    closing = open_two_and_close_one(vendor, "signl4://dummysecret?status=new")[-1].json
+    assert (closing["X-S4-ExternalID"], closing["X-S4-Status"]) == ("a", "resolved")
+
+
 @pytest.mark.parametrize("url", ["opsgenie://key", "jira://key"])
 def test_opsgenie(vendor: Receiver, url: str) -> None:
     a, b, close = open_two_and_close_one(vendor, url)
