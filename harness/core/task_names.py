@@ -13,6 +13,6 @@ MAP_RESULTS = "harness.results"
 
 def matches(name: str, patterns: Sequence[str]) -> bool:
     """Return whether `name` matches one of the glob patterns and none of those that start with `!`."""
-    if any(fnmatchcase(name, pattern[1:]) for pattern in patterns if pattern.startswith("!")):
+    if any(fnmatchcase(name, pattern[1:].lstrip()) for pattern in patterns if pattern.startswith("!")):
         return False
     return any(fnmatchcase(name, pattern) for pattern in patterns)

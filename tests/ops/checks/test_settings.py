@@ -15,6 +15,7 @@ from sqlalchemy.engine import make_url
 
 from harness import Harness
 from harness.core.errors import ConfigError
+from harness.core.task_names import matches
 from harness.ops.checks.run import diagnose
 from harness.ops.cli.main import harness as group
 
@@ -87,6 +88,7 @@ def test_database_url_may_be_none_beside_another_database() -> None:
 def test_patterns_lose_the_spaces_of_a_split_string() -> None:
     made = app(None, harness_database_url=URL, harness_track=["shop.*", " billing.*", ""])
     assert made.settings.track == ("shop.*", "billing.*")
+    assert not matches("shop.mail", ["shop.*", "! shop.mail"])
 
 
 def test_quoted_database_url_names_the_quotes() -> None:
