@@ -72,6 +72,7 @@ USES = {
     "dead_letters_error_idx": ("dead-letters list --fingerprint f204", 100),
     "dead_letters_tenant_idx": ("dead-letters list --tenant tenant-1", 2000),
     "dead_letters_payload_idx": ("dead-letters list --argument account=204", 10),
+    "dead_letters_undecoded_idx": ("dead-letters list --argument account=204", 10),
     "audit_log_letter_idx": ("dead-letters show 205", 10),
     "audit_log_job_idx": ("audit list --job-id dead-204", 10),
     "audit_log_acts_idx": ("audit list --action replayed", 100),

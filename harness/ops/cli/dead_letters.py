@@ -65,6 +65,8 @@ MAX_ERRORS_SHOWN = 20
 DEFAULT_RATE = 10.0
 #: The context key of the values of --argument, as they were typed.
 _TYPED_ARGUMENTS = "harness.searched_arguments"
+#: The context key of the IDs of the dead letters that --argument could not search.
+_UNSEARCHED = "harness.unsearched"
 LIST_EXIT_CODES = "Exit codes: 0 success, even if nothing matches; 1 error; 2 usage error."
 
 
@@ -186,17 +188,17 @@ def list_(limit: int, before: int | None, reveal: bool, actor: str, as_json: boo
     --before for the next page, or null. The read is audited.
     """
     from harness.ops.cli.show import dead_letter_json
-    from harness.ops.letters.error_search import ErrorSearch
 
     admin = current_admin(actor)
     _explain_masked_search(admin, given, reveal=reveal)
     now = datetime.now(UTC)
-    which = ErrorSearch(admin).resolve(_filter(given), reveal=reveal)
+    which = _search(admin, _filter(given), reveal=reveal)
     letters, total = admin.letters.list_records(which, limit=limit + 1, before=before, reveal=reveal)
     has_more, letters = len(letters) > limit, letters[:limit]
     if as_json:
         found = [dead_letter_json(dead_letter, brief=True) for dead_letter in letters]
-        write_json({"total": total, "next": letters[-1].id if has_more else None, "dead_letters": found})
+        page = {"total": total, "next": letters[-1].id if has_more else None, "dead_letters": found}
+        write_json(page | _describe_unsearched())
     elif letters:
         write_entries(
             (">id", "age", "reason", ">attempts", "task"), [_entry(dead_letter, now) for dead_letter in letters]
@@ -439,15 +441,17 @@ def _bulk(
         click.echo("To move jobs that were already replayed and still wait, add --status replayed.", err=True)
     if not found:
         if as_json:
-            write_json({"matched": 0, "dry_run": dry_run, "results": []})
+            write_json({"matched": 0, "dry_run": dry_run, "results": []} | _describe_unsearched())
         else:
             write_line(_nothing_matches(admin, given["task"]))
         ctx.exit(NO_MATCH)
     if verb == "replay" and not rerun_finished:
         admin.letters.reject_finished(found)
     _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes or dry_run)
+    success = PARTIAL if _describe_unsearched() else OK
     if paced is not None and not dry_run:
-        ctx.exit(replay_paced(admin, found, paced, as_json, rerun_finished=rerun_finished, no_effect=no_effect))
+        code = replay_paced(admin, found, paced, as_json, rerun_finished=rerun_finished, no_effect=no_effect)
+        ctx.exit(code or success)
     done: list[tuple[int, Result | Exception]] = []
 
     def progress(dead_letter_id: int, what: Result | Exception) -> None:
@@ -460,10 +464,10 @@ def _bulk(
         _write_dry_run(verb, done, as_json)
     elif as_json:
         results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
-        write_json({"matched": len(done), "dry_run": False, **counts, "results": results})
+        write_json({"matched": len(done), "dry_run": False, **counts, "results": results} | _describe_unsearched())
     else:
         _write_results(done, counts)
-    ctx.exit(_exit_code([what for _, what in done]))
+    ctx.exit(_exit_code([what for _, what in done]) or success)
 
 
 def _describe_replay(admin: Admin, ids: list[int], to_queue: str | None) -> None:
@@ -493,6 +497,30 @@ def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
     return Filter(ids=ids, **given | chosen)
 
 
+def _search(admin: Admin, which: Filter, *, reveal: bool) -> Filter:
+    """Resolve --argument and --error. Name the dead letters that could not be searched on stderr."""
+    from harness.ops.letters.error_search import ErrorSearch
+
+    which = admin.letters.search_arguments(which)
+    if ids := sorted({letter_id for each in which.arguments for letter_id in each.unsearched}):
+        click.get_current_context().meta[_UNSEARCHED] = ids
+        shown = ", ".join(map(str, ids[:MAX_ERRORS_SHOWN]))
+        if len(ids) > MAX_ERRORS_SHOWN:
+            shown += " and more (--json has them all)"
+        click.echo(
+            f"--argument could not search {pluralize(len(ids), 'dead letter')}: {shown}. Their messages cannot be "
+            "read here, or the app no longer has the task that names their arguments. Select them by ID or --task.",
+            err=True,
+        )
+    return ErrorSearch(admin).resolve(which, reveal=reveal)
+
+
+def _describe_unsearched() -> dict[str, list[int]]:
+    """Return the JSON key `unsearched`, if --argument has left out any dead letters."""
+    ids = click.get_current_context().meta.get(_UNSEARCHED)
+    return {"unsearched": ids} if ids else {}
+
+
 def _choose(
     admin: Admin, ids: tuple[int, ...], given: dict[str, Any], skipped_reasons: tuple[Reason, ...], *, reveal: bool
 ) -> tuple[list[int], bool]:
@@ -500,14 +528,12 @@ def _choose(
 
     Reasons in `skipped_reasons` are skipped unless selected by ID or reason. Raises UsageError without IDs or filters.
     """
-    from harness.ops.letters.error_search import ErrorSearch
-
     if all(value is None for value in given.values()):
         if not ids:
             all_open = rerun_command("--status", "pending_review")
             raise click.UsageError(f"Specify IDs or filters. For all pending dead letters: {all_open}")
         return list(dict.fromkeys(ids)), True
-    which = ErrorSearch(admin).resolve(_filter(given, ids), reveal=reveal)
+    which = _search(admin, _filter(given, ids), reveal=reveal)
     found = admin.letters.matching_ids(which, reveal=reveal)
     if not found:
         arguments = click.get_current_context().meta.get(_TYPED_ARGUMENTS, ())
@@ -557,7 +583,7 @@ def _write_dry_run(verb: str, done: list[tuple[int, Result | Exception]], as_jso
 
     if as_json:
         results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
-        write_json({"matched": len(done), "dry_run": True, "results": results})
+        write_json({"matched": len(done), "dry_run": True, "results": results} | _describe_unsearched())
         return
     _write_failures(done)
     changed = [str(dead_letter_id) for dead_letter_id, what in done if what in (Result.replayed, Result.discarded)]

@@ -1,5 +1,6 @@
 """Read from a dead letter's message the arguments that its `payload` has had to leave out."""
 
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -7,11 +8,17 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.messages import decode_payload
 from harness.core.message import Message, jsonable
-from harness.jobs.masking import Masker, get_signature
+from harness.core.reprs import with_reprs
+from harness.jobs.masking import Masker, get_signature, is_call, may_be_encrypted
 from harness.ops.access.scope import Scope
 from harness.runtime import is_job
-from harness.store.dead_letter_search import Argument, Filter
+from harness.store.dead_letter_search import Argument, Filter, Summary
 from harness.store.dead_letters import DeadLetter
+
+#: The content types whose decoding runs no code.
+_SAFE_TYPES = frozenset({"application/json", "application/x-msgpack"})
+#: The summaries that are in memory at a time.
+BATCH = 100
 
 
 def search_messages(scope: Scope, session: Session, which: Filter) -> Filter:
@@ -23,43 +30,92 @@ def search_messages(scope: Scope, session: Session, which: Filter) -> Filter:
 def _complete(scope: Scope, session: Session, others: Filter, argument: Argument) -> Argument:
     if argument.in_messages is not None:
         return argument
-    letters = scope.store.dead_letters
+    search = scope.store.dead_letters.search
     plain = _locate_in_plain_tasks(scope, argument.name)
-    positions = [(task, position) for task, position in plain.items() if position is not None]
-    argument = replace(argument, positions=(*argument.positions, *positions))
-    abbreviated = letters.search.find_abbreviated(session, scope.service, others, argument)
+    argument = replace(argument, positions=(*argument.positions, *plain))
+    ids = search.find_abbreviated(session, scope.service, others, argument)
+    ids += search.find_undecoded(session, scope.service, others)
+    ids += search.find_unnamed(session, scope.service, others, argument, [*scope.harness.app.tasks])
     found = {}
-    for letter_id in {*abbreviated, *letters.search.find_undecoded(session, scope.service, others, [*plain])}:
-        letter = letters.get(session, scope.service, letter_id)
-        if letter is None or (call := _decode(letter.message)) is None:
-            continue
-        if (reduced := _keep_match(call, letter.task, argument)) is not None:
-            masker = Masker(scope.harness, letter.task, reduced, letter.message.headers)
-            found[letter_id] = masker.hides(argument.value)
-    return replace(argument, in_messages=found)
+    unsearched = []
+    for letter in _load_summaries(scope, session, sorted({*ids})):
+        call = _read_call(scope, session, letter) or _read_reprs(letter, argument)
+        if call is None:
+            if _may_take(scope, letter.task, argument.name):
+                unsearched.append(letter.id)
+        elif (reduced := _keep_match(call, letter.task, argument)) is not None:
+            found[letter.id] = Masker(scope.harness, letter.task, reduced, letter.headers).hides(argument.value)
+        elif _is_unnamed(scope, letter, call, argument):
+            unsearched.append(letter.id)
+    return replace(argument, in_messages=found, unsearched=tuple(unsearched))
 
 
-def _locate_in_plain_tasks(scope: Scope, name: str) -> dict[str, int | None]:
-    """Map each plain task that has this parameter to its position, or to None if it is passed only by name."""
-    places = {}
+def _load_summaries(scope: Scope, session: Session, ids: list[int]) -> Iterator[Summary]:
+    for start in range(0, len(ids), BATCH):
+        yield from scope.summaries(session, Filter(ids=tuple(ids[start : start + BATCH])), limit=None)
+
+
+def _read_call(scope: Scope, session: Session, summary: Summary) -> dict[str, Any] | None:
+    if summary.content_type not in _SAFE_TYPES:
+        return None
+    letter = scope.store.dead_letters.get(session, scope.service, summary.id)
+    return None if letter is None else _decode(letter.message)
+
+
+def _read_reprs(letter: Summary, argument: Argument) -> dict[str, Any] | None:
+    """Return the call as a pickled message's reprs describe it, if they spell out the argument."""
+    call = with_reprs(letter.arguments, letter.headers)
+    if not is_call(call) or may_be_encrypted(letter.arguments, letter.headers, letter.content_type):
+        return None
+    if (location := _locate(call, letter.task, argument)) is None:
+        return None
+    place, key = location
+    value = call[place][key]
+    if type(value) is not type(argument.value) or isinstance(value, dict | list):
+        return None
+    is_abbreviated = isinstance(value, str) and ("..." in value or "…" in value or "***" in value)
+    return None if is_abbreviated else dict(call)
+
+
+def _may_take(scope: Scope, task: str, name: str) -> bool:
+    """Return whether a task's messages can have this argument."""
+    parameters = get_signature(scope.harness, task).parameters
+    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+    return name in parameters or takes_any or task not in scope.harness.app.tasks
+
+
+def _is_unnamed(scope: Scope, letter: Summary, call: dict[str, Any], argument: Argument) -> bool:
+    """Return whether the value is a visible positional argument of a task whose parameters are unknown."""
+    if letter.task in scope.harness.app.tasks or argument.name in call["kwargs"]:
+        return False
+    if not any(_contains(each, argument.value) for each in call["args"]):
+        return False
+    masker = Masker(scope.harness, letter.task, jsonable(call), letter.headers)
+    return not masker.hides(argument.value)
+
+
+def _locate_in_plain_tasks(scope: Scope, name: str) -> Iterator[tuple[str, int]]:
+    """Yield each plain task that can take this parameter by position, with that position."""
     for task_name, task in scope.harness.app.tasks.items():
         if not (is_job(task) or task_name.startswith("celery.")):
             parameters = get_signature(scope.harness, task_name).parameters
-            if (found := parameters.get(name)) is not None:
-                places[task_name] = [*parameters].index(name) if found.kind <= found.POSITIONAL_OR_KEYWORD else None
-    return places
+            if (found := parameters.get(name)) is not None and found.kind <= found.POSITIONAL_OR_KEYWORD:
+                yield task_name, [*parameters].index(name)
+
+
+def _locate(call: dict[str, Any], task: str, argument: Argument) -> tuple[str, Any] | None:
+    """Return the part of a call that has the argument, and its name or position there."""
+    if argument.name in call["kwargs"]:
+        return "kwargs", argument.name
+    position = dict(argument.positions).get(task)
+    return ("args", position) if position is not None and position < len(call["args"]) else None
 
 
 def _keep_match(call: dict[str, Any], task: str, argument: Argument) -> Any:
     """Return the view of a call that has the searched value in it, or None if the call does not match."""
-    position = dict(argument.positions).get(task)
-    key: Any
-    if argument.name in call["kwargs"]:
-        place, key = "kwargs", argument.name
-    elif position is not None and position < len(call["args"]):
-        place, key = "args", position
-    else:
+    if (location := _locate(call, task, argument)) is None:
         return None
+    place, key = location
     if not _contains(call[place][key], argument.value):
         return None
     view: Any = {"args": [*map(jsonable, call["args"])]}
@@ -82,7 +138,7 @@ def _contains(value: Any, wanted: Any) -> bool:
 def with_every_argument(letter: DeadLetter) -> DeadLetter:
     """Return a copy for display, if a large argument has pushed later ones out of the stored `payload`."""
     view = letter.payload
-    if not (isinstance(view, dict) and "args" in view):
+    if not (isinstance(view, dict) and ("args" in view or isinstance(view.get("body"), str))):
         return letter
     kwargs = view.get("kwargs")
     is_whole = isinstance(kwargs, dict) and not any(key.endswith("…") or kwargs[key] == "…" for key in kwargs)
@@ -92,7 +148,8 @@ def with_every_argument(letter: DeadLetter) -> DeadLetter:
 
 def _decode(message: Message) -> dict[str, Any] | None:
     try:
-        args, kwargs, _ = decode_payload(message, {"application/json"})  # any other deserializer could be pickle
-        return {"args": list(args), "kwargs": dict(kwargs)}
+        args, kwargs, _ = decode_payload(message, _SAFE_TYPES)
     except Exception:
         return None
+    call = {"args": args, "kwargs": kwargs}
+    return call if is_call(call) else None

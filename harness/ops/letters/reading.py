@@ -133,7 +133,8 @@ class DeadLetterReader(Collaborator):
         if any((each.in_messages or {}).get(letter.id) for each in which.arguments):
             return True
         masker = self._build_masker(letter)
-        values = [each.value for each in which.arguments] + ([which.any_argument[1]] if which.any_argument else [])
+        values = [form for each in which.arguments for form in each.forms]
+        values += [which.any_argument[1]] if which.any_argument else []
         words = (which.error or "").lower()
         error = f"{letter.error_type}: {letter.error_message}"
         if words in error.lower() and words not in masker.scrub(error).lower():
@@ -392,6 +393,14 @@ class DeadLetterReader(Collaborator):
         masker = Masker(self.harness, letter.task, letter.payload, letter.message.headers, letter.message.content_type)
         listed = replace(letter, error_message=masker.scrub(letter.error_message), traceback="", failures=[])
         return without_payload(listed)
+
+    def search_arguments(self, which: Filter) -> Filter:
+        """Return the filter with the `in_messages` and `unsearched` of its arguments filled in."""
+        if not which.arguments:
+            return which
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            return search_messages(self.scope, session, which)
 
     def matching_ids(self, which: Filter, *, reveal: bool = False) -> list[int]:
         """Return the IDs of all matching dead letters, oldest first. A masked argument matches only with `reveal`."""

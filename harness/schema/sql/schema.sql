@@ -2345,6 +2345,8 @@ CREATE INDEX dead_letters_task_idx ON core.dead_letters USING btree (service, ta
 
 CREATE INDEX dead_letters_tenant_idx ON core.dead_letters USING btree (service, tenant, status, id);
 
+CREATE INDEX dead_letters_undecoded_idx ON core.dead_letters USING btree (service, id) WHERE ((payload -> 'body'::text) IS NOT NULL);
+
 CREATE INDEX dead_letters_unreported_idx ON core.dead_letters USING btree (service, updated_at) WHERE ((status = 'pending_review'::text) AND (alerted_at IS NULL));
 
 CREATE INDEX dead_letters_unresolved_idx ON core.dead_letters USING btree (service, created_at) WHERE (resolved_at IS NULL);

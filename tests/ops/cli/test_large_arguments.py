@@ -1,10 +1,14 @@
 """An argument is found and shown, however large the one before it is."""
 
+import bz2
 import json
+import pickle
 import zlib
 from dataclasses import replace
+from uuid import UUID
 
 import pytest
+from kombu.utils.json import dumps
 from pydantic import SecretStr
 
 from harness.core.message import build_view
@@ -58,6 +62,60 @@ def test_argument_after_a_large_one_is_found_shown_and_replayed(shell, store):
     assert shell.json("dead-letters", "list", "--argument", "pin=dummy-4711")["total"] == 0
     assert shell.json("dead-letters", "list", "--argument", "pin=dummy-4711", "--reveal")["total"] == 1
     assert shell.json("dead-letters", "replay", "--argument", "shop_id=7", "--yes")["replayed"] == 7
+
+
+def pickled(job_id, *args, content_type="application/x-python-serialize", argsrepr=None):
+    sent = message(job_id, "load")
+    headers = sent.headers | {"argsrepr": argsrepr or repr(args), "kwargsrepr": "{}"}
+    body = pickle.dumps((args, {}, {}))
+    return replace(sent, body=body, content_type=content_type, content_encoding="binary", headers=headers)
+
+
+def find(shell, pair, *more):
+    listed = shell.json("dead-letters", "list", "--argument", pair, *more)
+    return [each["dead_letter_id"] for each in listed["dead_letters"]][::-1], listed.get("unsearched", [])
+
+
+def test_message_that_no_worker_has_decoded_is_searched(shell, store):
+    packed = message("packed", "load", [[], 7])
+    ids = [
+        store(message("large", "load", rows=["x" * 1_100_000], shop_id=7, pin="dummy-4711")),
+        store(replace(packed, body=bz2.compress(packed.body), headers=packed.headers | {"compression": "bzip2"})),
+        store(pickled("pickled", [], 7, "dummy-4711")),
+        store(message("cut", "load", [["x"], 7]), {"args": [["x"], "…"], "kwargs": {}}),
+    ]
+    store(message("other", "load", [["x" * 1_100_000], 8]))
+    store(pickled("other-pickled", [], 8, "dummy-0815"))
+
+    assert find(shell, "shop_id=7") == (ids, [])
+    assert find(shell, "no_such_name=7") == ([], [])
+    assert find(shell, "pin=dummy-4711") == find(shell, "pin=dummy-wrong")
+    assert find(shell, "pin=dummy-4711", "--reveal") == ([ids[0], ids[2]], [])
+    shown = shell("dead-letters", "show", ids[0], "--full").stdout
+    assert ('"shop_id": 7' in shown, "dummy-4711" in shown) == (True, False)
+    assert shell.json("dead-letters", "replay", "--argument", "shop_id=7", "--yes")["replayed"] == 4
+
+
+def test_dead_letters_that_cannot_be_searched_are_named(shell, store):
+    found = store(message("found", "load", [[], 7]))
+    unsearched = [
+        store(pickled("abbreviated", [1, 2], 7, argsrepr="([1, ...")),
+        store(pickled("encrypted", [], 7, content_type="application/x-encrypted")),
+        store(message("renamed", "old.load", [[], 7])),
+    ]
+    store(message("renamed-other", "old.load", [[], 8]))
+
+    assert find(shell, "shop_id=7") == ([found], unsearched)
+    replay = ("dead-letters", "replay", "--argument", "shop_id=7", "--yes")
+    assert "could not search 3 dead letters: 2, 3, 4." in shell(*replay, "--dry-run", code=4).stderr
+    assert shell.json(*replay, code=4).items() >= {"replayed": 1, "unsearched": unsearched}.items()
+
+
+@pytest.mark.parametrize("value", [2**60 + 1, UUID(int=2**100)])
+def test_value_that_is_stored_in_another_form_is_found(shell, store, value):
+    calls = [[[[], value], {}, {}], [[], {"rows": [], "shop_id": value}, {}], [[value, 8], {}, {}]]
+    ids = [store(replace(message(f"job-{at}", "plain"), body=dumps(call).encode())) for at, call in enumerate(calls)]
+    assert find(shell, f"shop_id={value}") == (ids[:2], [])
 
 
 def test_page_of_a_search_masks_only_its_own_matches(shell, place, monkeypatch):
