@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import tenacity
+import wrapt
 from celery import Celery, Task, group
 from celery.exceptions import Ignore
 from pydantic import BaseModel
@@ -223,6 +224,16 @@ async def charge_quota(handler, store):
     await handler()
 
 
+@wrapt.decorator
+def swallow_with_wrapt(function, instance, args, kwargs):
+    async def await_handler():
+        with contextlib.suppress(Permanent):
+            await function(*args, **kwargs)
+
+    with contextlib.suppress(Permanent):
+        return await_handler() if IS_ASYNC else function(*args, **kwargs)
+
+
 def around(outer, inner):
     return lambda function: outer(inner(function))
 
@@ -278,6 +289,8 @@ for name, action in ACTIONS.items():
     variant(f"swallows_after_{name}", declined_after, action, decorator=swallow)
     variant(f"undoes_{name}", declined_after, action, decorator=swallow_outside_savepoint)
 variant("swallows_after_commit", declined_after, add_and_commit, decorator=swallow, defer_commits=True)
+variant("wrapt_swallows_after_flush", declined_after, add_and_flush, decorator=swallow_with_wrapt)
+variant("wrapt_swallows_after_read", declined_after, ACTIONS["read"], decorator=swallow_with_wrapt)
 variant("swallows_in_base_class", declined_after, add_and_flush, base=Swallows)
 variant("audits_a_reader", declined_after, lambda store: store.read(), decorator=audit_and_swallow)
 variant("audits_a_writer", declined_after, add, decorator=audit_and_swallow)

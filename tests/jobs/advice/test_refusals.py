@@ -121,7 +121,8 @@ def test_ignored_duplicate_that_overtakes_its_job_leaves_a_dead_letter(site):
 
 
 @each("""swallows_after_add swallows_after_flush swallows_after_savepoint swallows_after_delete swallows_after_function
-    swallows_after_send audits_a_writer swallows_error_of_decorator swallows_write_of_decorator""")
+    swallows_after_send audits_a_writer swallows_error_of_decorator swallows_write_of_decorator
+    wrapt_swallows_after_flush""")
 def test_decorator_that_swallows_an_error_after_a_write_fails_the_job(site, name):
     assert_dead(site, name, "permanent", "caught this error after the handler had written")
     assert count_calls(site, name) == 0
@@ -152,7 +153,7 @@ def test_second_call_cannot_commit_the_writes_of_the_first(site):
     assert_done(site, "checkpoints_in_second_call", ["debit"])
 
 
-@each("swallows_after_read swallows_after_no_row")
+@each("swallows_after_read swallows_after_no_row wrapt_swallows_after_read")
 def test_decorator_may_swallow_an_error_before_any_write(site, name):
     assert_done(site, name, [])
 
