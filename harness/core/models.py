@@ -5,31 +5,33 @@ import dataclasses
 import logging
 import re
 import zlib
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
-from itertools import count
+from itertools import chain, count, repeat
+from operator import attrgetter
 from typing import Any, Literal, NamedTuple, TypeVar, get_origin
-from uuid import UUID
 
 from pydantic import BaseModel, RootModel
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
+from harness.core import levels
 from harness.core.marks import Marks, Path
 
 T = TypeVar("T")
 #: A model's class, and the name of one of its fields.
 _Field = tuple[type[BaseModel], str]
 _SCALARS = (str, int, float, type(None))
-_LEAVES = frozenset((*_SCALARS, bool, bytes, date, datetime, time, Decimal, UUID))
 _CACHED_CLASSES = 1024
 _EMPTY_CHECKSUM = zlib.crc32(ascii("[]").encode())
-_NOT_DECIMALS = _LEAVES - {Decimal}
+_NOT_DECIMALS = levels.LEAVES - {Decimal}
+#: A shorter list of models is inspected faster one by one.
+_MANY_MODELS = 8
 #: These return the same value in every process.
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
 #: Seconds by which a Unix time from a factory may differ from the present, as a deadline does.
@@ -78,6 +80,25 @@ def get_parts(value: Any) -> dict[str, Any]:
     return {}
 
 
+def list_types(value: Any) -> list[type] | None:
+    """Return the types in a value that consists only of models, enums, dictionaries, lists, tuples and scalars."""
+    return levels.list_types(value, _list_all_parts)
+
+
+def _list_all_parts(kind: type, values: list[Any]) -> Iterable[Any] | None:
+    if issubclass(kind, Enum):
+        return [each.value for each in values]
+    if not issubclass(kind, BaseModel):
+        return levels.list_builtin_parts(kind, values)
+    if kind.__pydantic_decorators__.model_serializers:  # which may write any attribute
+        return None
+    try:
+        extras = list(filter(None, map(attrgetter("__pydantic_extra__"), values)))
+    except AttributeError:  # a SQLModel row from a query
+        return None
+    return chain.from_iterable(map(dict.values, chain(map(vars, values), extras)))
+
+
 def _describe(value: Any) -> str:
     """Return a text that equal values share, even if validation has turned a default of 1 into 1.0."""
     if isinstance(value, Enum):
@@ -94,9 +115,18 @@ def _describe(value: Any) -> str:
 
 
 def _checksum(value: Any) -> int:
+    if value is None:
+        return 0
     if type(value) in (list, dict) and not value:  # the usual defaults, which are all described alike
         return _EMPTY_CHECKSUM
-    return 0 if value is None else zlib.crc32(ascii(_describe(value)).encode())
+    if type(value) in (int, float, bool):
+        return _checksum_number(value)
+    return zlib.crc32(ascii(_describe(value)).encode())
+
+
+@lru_cache
+def _checksum_number(number: float) -> int:
+    return zlib.crc32(ascii(_describe(number)).encode())
 
 
 def walk(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -142,9 +172,21 @@ def find_few_unset(value: Any, max_models: int) -> Marks | None:
 def _is_plain(value: Any) -> bool:
     """Return whether a value has only built-in containers and scalars. This is much faster than a `walk`."""
     if type(value) not in (dict, list, tuple):
-        return type(value) in _LEAVES
+        return type(value) in levels.LEAVES
     items = value.values() if type(value) is dict else value
-    return _LEAVES.issuperset(map(type, items)) or all(map(_is_plain, items))
+    return levels.LEAVES.issuperset(map(type, items)) or all(map(_is_plain, items))
+
+
+def _are_flat_models(value: Any) -> bool:
+    """Return whether a value is a long list of models that hold no further ones."""
+    if type(value) is not list or len(value) < _MANY_MODELS:
+        return False
+    if not all(map(_is_model_with_fields, set(map(type, value)))):
+        return False
+    types = list_types(value)
+    if types is None or any(issubclass(kind, BaseModel) for kind in set(types[1 + len(value) :])):
+        return False
+    return all(map(hasattr, value, repeat("__pydantic_fields_set__")))
 
 
 def _find_unset(value: Any, count_model: Callable[[], None] = lambda: None) -> Marks:
@@ -153,20 +195,45 @@ def _find_unset(value: Any, count_model: Callable[[], None] = lambda: None) -> M
     value = _unwrap(value)
     if isinstance(value, Serialized):
         return getattr(value, "_marks", Marks())
-    parts: dict[str, Marks] = {}
-    for key, part in get_parts(value).items():
-        if type(part) not in _LEAVES and not isinstance(part, _SCALARS) and (found := _find_unset(part, count_model)):
-            parts[key] = found
+    if _are_flat_models(value):
+        parts = _find_unset_in_flat(value, count_model)
+    else:
+        parts = {}
+        for key, part in get_parts(value).items():
+            if type(part) not in levels.LEAVES and (found := _find_unset(part, count_model)):
+                parts[key] = found
     marks: Marks = {"parts": parts} if parts else {}
     if _has_fields_set(value):
-        kind: type = type(value)
-        fields = _read_class(kind)
-        fields_set = value.model_fields_set
-        if unset := [name for name in fields.names if name not in fields_set]:
+        marks |= _find_own_unset(value, parts)
+        if "unset" in marks:
             count_model()
-            marks["unset"] = unset
-        if aliases := {name: alias for name, alias in fields.aliases.items() if name in unset or name in parts}:
-            marks["aliases"] = aliases
+    return marks
+
+
+def _find_unset_in_flat(models: list[BaseModel], count_model: Callable[[], None]) -> dict[str, Marks]:
+    """Return the marks of each model by its index. Models with the same fields share one object."""
+    parts = {}
+    known: dict[tuple[Any, ...], Marks] = {}
+    for index, model in enumerate(models):
+        shape = (type(model), *model.__pydantic_fields_set__)
+        if shape not in known:
+            known[shape] = _find_own_unset(model, {})
+        if found := known[shape]:
+            count_model()
+            parts[str(index)] = found
+    return parts
+
+
+def _find_own_unset(model: BaseModel, parts: dict[str, Marks]) -> Marks:
+    """Return the marks of a model's own fields. `parts` has those of their values."""
+    kind: type = type(model)
+    fields = _read_class(kind)
+    fields_set = model.model_fields_set
+    marks: Marks = {}
+    if unset := [name for name in fields.names if name not in fields_set]:
+        marks["unset"] = unset
+    if aliases := {name: alias for name, alias in fields.aliases.items() if name in unset or name in parts}:
+        marks["aliases"] = aliases
     return marks
 
 
@@ -176,8 +243,32 @@ def add_checksums(received: Any, marks: Marks) -> None:
     content = get_parts(received)
     if "unset" in marks and isinstance(received, BaseModel):  # an attachment cannot be edited
         marks["checksums"] = {name: checksum for name in marks["unset"] if (checksum := _checksum(content.get(name)))}
-    for key, inner in marks.get("parts", {}).items():
-        add_checksums(content.get(key), inner)
+    if parts := marks.get("parts"):
+        marks["parts"] = _add_checksums_to_parts(content, parts)
+
+
+def _add_checksums_to_parts(content: dict[str, Any], parts: dict[str, Marks]) -> dict[str, Marks]:
+    """Return copies of `parts` with checksums. Models that share their marks go on doing so if their values agree."""
+    uses = Counter(map(id, parts.values()))
+    known: dict[tuple[int, ...], Marks] = {}
+    found = {}
+    for key, marks in parts.items():
+        part = content.get(key)
+        kind: type = type(part)
+        shape: tuple[int, ...] = ()
+        if uses[id(marks)] > 1 and _is_model_with_fields(kind):
+            shape = (id(marks), *map(_checksum, map(vars(part).get, marks.get("unset", ()))))
+        if not shape or shape not in known:
+            known[shape] = marks.copy()
+            with suppress(Exception):  # a value may be cyclic, and its `__str__` may raise anything
+                add_checksums(part, known[shape])
+        found[key] = known[shape]
+    return found
+
+
+@lru_cache(_CACHED_CLASSES)
+def _is_model_with_fields(kind: type) -> bool:
+    return issubclass(kind, BaseModel) and not issubclass(kind, RootModel)
 
 
 def restore_unset(value: Any, marks: Marks) -> None:
@@ -391,6 +482,9 @@ def _get_fields(value: Any) -> Mapping[str, Any]:
 
 def has_lost_decimals(sent: Any, received: Any) -> bool:
     """Return whether a `Decimal` has become another kind of number, as one does under `float | Decimal`."""
+    types = list_types(sent)
+    if types is not None and (Decimal not in types or types == list_types(received)):
+        return False
     if not _has_decimal(sent):
         return False
     paths = {path for path, part in walk(sent) if isinstance(part, Decimal)}

@@ -106,7 +106,10 @@ def _dump(adapter: Adapter, given: Any, **exclusions: bool) -> _Dump | None:
         options: dict[str, Any] = {"by_alias": by_alias, "round_trip": True, "warnings": "error", **exclusions}
         with suppress(Exception):  # including errors from the type's own serializers
             dumped = adapter.dump_python(given, mode=mode, **options)
-            dumped = _sort_sets(given, dumped) if mode == "json" else _to_kombu_json(dumped)
+            if mode == "python":
+                dumped = _to_kombu_json(dumped)
+            elif _has_own_serializer(adapter) or models.list_types(given) is None:  # otherwise it has no set
+                dumped = _sort_sets(given, dumped)
             received = _read_back(adapter, dumped)
             if _is_same(received, given):
                 return _Dump(dumped, received)
@@ -126,6 +129,12 @@ def _may_need_marks(adapter: Adapter) -> bool:
     """Return whether the hint has fields, a union, or a validator that could return anything, as `Attached` does."""
     kinds = ("model", "dataclass", "union", "function-plain")
     return any(any(find_schemas(adapter.core_schema, kind)) for kind in kinds)
+
+
+@lru_cache(_CACHED_ADAPTERS)
+def _has_own_serializer(adapter: Adapter) -> bool:
+    """Return whether the hint has a function that may write other attributes of a value than its fields."""
+    return any(any(find_schemas(adapter.core_schema, kind)) for kind in ("function-plain", "function-wrap"))
 
 
 @lru_cache(_CACHED_ADAPTERS)

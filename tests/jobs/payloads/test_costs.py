@@ -1,12 +1,18 @@
 """Sending many models does little work for each."""
 
 import cProfile
+from decimal import Decimal
+from enum import Enum
+from itertools import count
+from typing import Any
 
 import pytest
 from celery import Celery
-from pydantic import BaseModel, field_validator
+from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, field_validator
 
 from harness import Harness
+from harness.core import marks
+from harness.core.serialization import write_marked
 
 
 class Item(BaseModel):
@@ -22,7 +28,7 @@ def harness():
         yield Harness(app, service="costs", database_url="postgresql://127.0.0.1:1/unused")
 
 
-@pytest.mark.parametrize("given", [{"tags": ["a"], "note": "b"}, {}], ids=["set", "unset"])
+@pytest.mark.parametrize("given", [{"tags": ["a", "b"], "note": "b"}, {}], ids=["set", "unset"])
 def test_send_makes_few_calls_for_each_model(harness, given):
     @harness.job(name="store", shared=False)
     def store(items: list[Item]): ...
@@ -31,7 +37,7 @@ def test_send_makes_few_calls_for_each_model(harness, given):
     store.delay(items[:1])
     with cProfile.Profile() as profile:
         store.delay(items)
-    assert sum(entry.callcount for entry in profile.getstats()) / len(items) < 110
+    assert sum(entry.callcount for entry in profile.getstats()) / len(items) < 30
 
 
 def test_send_reads_each_model_back_once(harness):
@@ -51,3 +57,48 @@ def test_send_reads_each_model_back_once(harness):
     validated.clear()
     store.delay(items)
     assert validated == [0, 1, 2]
+
+
+class Colour(Enum):
+    red = "red"
+
+
+class Varied(BaseModel):
+    model_config = ConfigDict(extra="allow", populate_by_name=True)
+    number: int = Field(default_factory=count().__next__)
+    size: float = Field(1, alias="Size")
+    colour: Colour = Colour.red
+    price: float | Decimal = 0.0
+    anything: Any = None
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {},
+        {"number": 1},
+        {"price": Decimal("1.5")},
+        {"size": 2.0, "anything": [{"a": [1]}]},
+        {"extra": 1},
+    ],
+    ids=str,
+)
+def test_model_in_a_long_list_is_written_as_it_is_alone(given):
+    items = [Varied(**(given if number % 3 else {"colour": "red"})) for number in range(20)]
+    adapter = TypeAdapter(list[Varied])
+    together = write_marked(adapter, items)
+    alone = marks.join(marks.split(write_marked(adapter, [item]))[0] for item in items)
+    assert together == alone
+    assert marks.get_marks(together)["parts"] == marks.get_marks(alone)["parts"]
+
+
+def test_set_and_unset_field_deep_in_a_long_list_are_found():
+    class Order(BaseModel):
+        items: list[Item] = []
+        sizes: set[int] | None = None
+
+    orders = [Order(items=[], sizes=None) for _ in range(20)]
+    adapter = TypeAdapter(list[Order])
+    assert write_marked(adapter, [*orders, Order(items=[], sizes={8, 1})])[20]["sizes"] == [1, 8]
+    written = write_marked(adapter, [*orders, Order(items=[Item(id=1, name="x", tags=[])], sizes=None)])
+    assert marks.get_marks(written)["parts"]["20"]["parts"]["items"]["parts"]["0"]["unset"] == ["note"]
