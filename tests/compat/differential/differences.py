@@ -170,7 +170,7 @@ DOCUMENTED = (
         tuple(STAGES),
         CELERY,
         "If writes of that call remain, the attempt fails with its error.",
-        modes=("bundled",),
+        modes=ATOMIC,
     ),
     Documented(
         ("marks_failure_and_raises", "has_failure_marked_by_call"),
