@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import amqp
@@ -44,6 +45,9 @@ SEARCH_PAGE = 200
 SAMPLE_SIZE = 500
 SAMPLE_PAGE = 25
 SAMPLE_BYTES = 5_000_000
+#: Maximum number of Redis keys among which stray queues are looked for, and the number per round trip.
+MAX_SCANNED = 100_000
+SCAN_PAGE = 2_000
 
 
 class _ProbeSlots:
@@ -171,15 +175,19 @@ def get_routed_queues(harness: Runtime, tasks: Iterable[Any]) -> set[str]:
     return names
 
 
-def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
-    """Query the broker without consuming anything. Never raises, and returns within `BROKER_TIMEOUT`."""
+def measure_queues(harness: Runtime, names: Iterable[str], *, with_strays: bool = True) -> list[QueueStats]:
+    """Query the broker without consuming anything. Never raises, and returns within `BROKER_TIMEOUT`.
+
+    `with_strays` adds the other queues to which a task of the app was sent. Only Redis can list those.
+    """
     stats = {name: QueueStats(name) for name in sorted(names)}
 
     def measure(channel: Any) -> None:
         if is_postgresql(harness.app.conf):
             stats.update({name: QueueStats(name, *depth) for name, depth in measure_inbox(harness, stats).items()})
             return
-        for name in stats:
+        strays = _find_stray_queues(harness, channel, {*stats}) if with_strays and is_redis(harness.app.conf) else ()
+        for name in chain([*stats], strays):
             with suppress(ChannelError):
                 depth = get_queue_length(channel, name)
                 oldest = _peek_oldest(channel, name) if depth else 0.0
@@ -190,6 +198,28 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
 
     _probe(harness, measure)
     return [*stats.values()]
+
+
+def _find_stray_queues(harness: Runtime, channel: Any, known: set[str]) -> Iterator[str]:
+    """Yield the other Redis queues whose next message is a task of this app. Other apps may share the database."""
+    own = {name for name in [*harness.app.tasks] if not name.startswith(("celery.", "harness."))}
+    for queue in sorted(_list_bound_queues(channel) - known):
+        if any(str(_load_message(raw, queue).headers.get("task")) in own for raw in _peek(channel, queue)):
+            yield queue
+
+
+def _list_bound_queues(channel: Any) -> set[str]:
+    """Return the queues that senders have declared, which kombu keeps in one Redis key for each exchange."""
+    prefix = channel.global_keyprefix + channel.keyprefix_queue % ""
+    queues = set[str]()
+    cursor = 0
+    for _ in range(MAX_SCANNED // SCAN_PAGE):
+        cursor, keys = channel.client.scan(cursor, match=re.sub(r"\W", r"\\\g<0>", prefix) + "*", count=SCAN_PAGE)
+        for key in keys:
+            queues.update(binding[-1] for binding in channel.get_table(key.decode().removeprefix(prefix)))
+        if not cursor:
+            break
+    return queues
 
 
 def measure_inbox(harness: Runtime, names: Collection[str]) -> dict[str, QueueDepth]:
@@ -310,12 +340,19 @@ def _probe(harness: Runtime, read: Callable[[Any], None], slots: _ProbeSlots = _
         thread.join(max(0.0, deadline - time.monotonic()))
 
 
-def _peek_oldest(channel: Any, queue: str) -> float | None:
-    """Return the age of the next message in a Redis queue. Other brokers cannot peek."""
-    waits = []
+def _peek(channel: Any, queue: str) -> Iterator[bytes]:
+    """Yield the next message of each priority in a Redis queue. Other brokers cannot peek."""
     for priority in getattr(channel, "priority_steps", ()):
-        with suppress(Exception):  # an empty list, a foreign message, or an ACL without LINDEX
-            raw = channel.client.lindex(channel.global_keyprefix + channel._q_for_pri(queue, priority), -1)
+        with suppress(Exception):  # an ACL without LINDEX
+            if raw := channel.client.lindex(channel.global_keyprefix + channel._q_for_pri(queue, priority), -1):
+                yield raw
+
+
+def _peek_oldest(channel: Any, queue: str) -> float | None:
+    """Return the age of the next message in a queue, or None if it is unknown."""
+    waits = []
+    for raw in _peek(channel, queue):
+        with suppress(Exception):  # a foreign message
             waits.append(get_wait(json.loads(raw)["headers"], time.time()))
     return max((wait for wait in waits if wait is not None), default=None)
 

@@ -22,7 +22,7 @@ UPGRADED = ""
 
 
 def measure(harness: Runtime) -> list[QueueState]:
-    """Return the state of each queue that the app names, that a worker has recently consumed or that is unattended."""
+    """Return the state of each queue that the app uses, that a worker has recently consumed or that is unattended."""
     settings = harness.settings
     table = harness.store.tables.unattended_queues
     activity = Activity(settings.schema_name)

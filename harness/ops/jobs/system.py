@@ -82,7 +82,7 @@ class System(Collaborator):
         return workers
 
     def queues(self, extra: Iterable[str] = ()) -> list[QueueStats]:
-        """Return the depth and latency of the app's queues, of those that waiting rows name, and of `extra`."""
+        """Return the depth and latency of the app's queues, of the others in which its tasks wait, and of `extra`."""
         self.scope.require(Permission.view, Permission.platform)
 
         def measure() -> list[QueueStats]:

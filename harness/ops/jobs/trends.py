@@ -15,7 +15,7 @@ from harness.core.counts import Percentiles, RunCounts, read_percentiles
 from harness.core.errors import TablesUnusable, UsageError
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
-from harness.ops.jobs.system import list_stored_queues
+from harness.ops.jobs.system import System, list_stored_queues
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 from harness.store.activity import Activity
@@ -109,11 +109,11 @@ class Trends(Collaborator):
             else:
                 rows = queries.read(session, self.service, "task", task, since)
                 tasks = []
-            if not rows:
-                self._require_known(session, task, queue)
-            elif task is not None and (queue := next((r.counts.queue for r in reversed(rows) if r.counts.queue), None)):
+            if task is not None and (queue := next((r.counts.queue for r in reversed(rows) if r.counts.queue), None)):
                 of_queue = queries.read(session, self.service, "queue", queue, since)
                 rows += [row._replace(counts=RunCounts(depth=row.counts.depth)) for row in of_queue]
+        if not rows:
+            self._require_known(task, queue)
         by_step = defaultdict(list)
         for row in rows:
             by_step[round_down(row.slot, step)].append(row)
@@ -125,10 +125,14 @@ class Trends(Collaborator):
         queues = {name: _summarize(own, since, now) for name, own in _group_by_name(rows).items() if is_service}
         return Trend(task, queue, period, int(step.total_seconds()), total, points, queues, tasks)
 
-    def _require_known(self, session: Session, task: str | None, queue: str | None) -> None:
+    def _require_known(self, task: str | None, queue: str | None) -> None:
         if task is not None and task not in self.harness.app.tasks:
             raise NotFound("No such task: the app does not define it, and no run was counted in this period.")
-        if queue is not None and queue not in _list_queues(session, self.harness):
+        if queue is None:
+            return
+        with self.scope.begin() as session:
+            named = _list_queues(session, self.harness)
+        if queue not in named and all(each.name != queue for each in System(self.scope).queues(named)):
             raise NotFound("No such queue: the app does not name it, and no run was counted in this period.")
 
 

@@ -91,7 +91,7 @@ class ExternalQueues:
             return False  # raising would leave the whole batch leased and unpublished
         depth = 0
         found = False
-        if not is_ours and (stats := measure_queues(self.harness, [queue])[0]).depth is not None:
+        if not is_ours and (stats := measure_queues(self.harness, [queue], with_strays=False)[0]).depth is not None:
             depth = stats.depth
             found = bool(stats.consumers) or stats.depth < max(earlier_depth, 1)
         self._findings[queue] = time.monotonic() + RECHECK_AFTER, depth, found

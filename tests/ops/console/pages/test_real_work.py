@@ -6,9 +6,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from celery import Celery
 from playwright.sync_api import expect
 
 from harness.core.redaction import MASK
+from harness.ops.alerts import unattended
 from tests.ops.console.pages.conftest import serve
 from tests.ops.console.pages.truth_app import create_app
 from tests.rigs.workers import ForkedWorker, State, until
@@ -136,6 +138,27 @@ def test_queue_that_nobody_reads_is_a_problem_and_is_searched(shop):
     expect(shop.page.locator("h1")).to_have_text("Queue typo")
     shop.search("order_id=400")
     expect(shop.page.get_by_role("link", name="lost-mail")).to_be_visible()
+
+
+@pytest.mark.parametrize("prefix", ["", "[shop]*"])
+def test_redis_queue_that_only_its_sender_names_is_a_problem_and_is_searched(redis_url, database, browser, prefix):
+    options = {"global_keyprefix": prefix}
+    with Celery(broker=redis_url, broker_transport_options=options, set_as_current=False) as sender:
+        sender.send_task("another_app.task", queue="foreign")
+        sender.send_task("mail", kwargs={"order_id": 400}, task_id="lost-mail", queue="typo")
+        sender.send_task("charge", kwargs={"order_id": 400}, task_id="lost-charge", queue="urgent", priority=6)
+    with closing(create_app(redis_url, database)) as harness, harness.app as app:
+        app.conf.broker_transport_options = options
+        with serve(harness) as console:
+            shop = Shop(app, console, None, browser.open(console.link()))
+            shop.read("/", "consumes the queue typo .*consumes the queue urgent")
+            expect(shop.page.locator("main")).not_to_contain_text("foreign")
+            shop.page.get_by_role("link", name="typo", exact=True).click()
+            expect(shop.page.locator("h1")).to_have_text("Queue typo")
+            shop.search("order_id=400")
+            expect(shop.page.get_by_role("link", name=re.compile("^lost-"))).to_have_count(2)
+            assert [queue.name for queue in unattended.measure(harness) if queue.is_unattended] == ["typo", "urgent"]
+            browser.forget()
 
 
 def test_number_finds_the_task_with_that_id_and_the_one_with_that_argument(shop):
