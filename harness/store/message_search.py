@@ -35,8 +35,16 @@ class PossibleMatch(NamedTuple):
     message: Message
 
 
+class Candidates(NamedTuple):
+    """The result of one statement. If rows may remain, `before` continues it, after `searched` of the caller's rows."""
+
+    rows: list[PossibleMatch]
+    before: int | None = None
+    searched: int = 0
+
+
 class MessageSearch:
-    """The statements of one search."""
+    """The statement of a search."""
 
     def __init__(self, tables: Tables) -> None:
         self._inbox = tables.inbox.fullname
@@ -49,12 +57,9 @@ class MessageSearch:
         readings: Sequence[Sequence[Clue]],
         id_prefix: str | None,
         before: int,
-    ) -> tuple[list[PossibleMatch], int | None]:
-        """Return the next rows that fit every clue of one reading, or whose ID has the prefix, newest first.
-
-        The second value is the next call's `before`, and None after the last row.
-        """
-        values = _bind(service, tenants, before)
+    ) -> Candidates:
+        """Return the next rows that fit every clue of one reading, or whose ID has the prefix, newest first."""
+        values = {"service": service, "outbox": outbox_service(service), "before": before, **tenants.parameters}
 
         def bind(value: Any) -> str:
             values[name := f"value{len(values)}"] = value
@@ -68,25 +73,17 @@ class MessageSearch:
 
         ways = [_IS_OPAQUE, *(" AND ".join(map(fits, clues)) for clues in readings)]
         ways += [] if id_prefix is None else [f"starts_with({_TASK_ID}, {bind(id_prefix)})"]
-        edge = f"SELECT id FROM {self._inbox} WHERE id < :before ORDER BY id DESC OFFSET {WINDOW - 1} LIMIT 1"
-        last = session.scalar(text(edge), {"before": before})
+        is_own = f"service IN (:service, :outbox) {tenants.sql('tenant')}"
         query = f"""
-            SELECT id, {_TASK_ID} AS task_id, task, queue, body, content_type, content_encoding, headers, properties
-            FROM {self._inbox} WHERE id >= {bind(last or 0)} AND {_select(tenants)} AND ({" OR ".join(ways)})
-            ORDER BY id DESC LIMIT {MAX_CANDIDATES}"""
+            SELECT * FROM (
+                SELECT id, {_TASK_ID} AS task_id, task, queue, body, content_type, content_encoding, headers,
+                    properties, {is_own} AND ({" OR ".join(ways)}) AS fits,
+                    count(*) FILTER (WHERE {is_own}) OVER newer AS searched, row_number() OVER newer AS place
+                FROM {self._inbox} WHERE id < :before
+                WINDOW newer AS (ORDER BY id DESC ROWS UNBOUNDED PRECEDING) ORDER BY id DESC LIMIT {WINDOW}
+            ) looked_at WHERE fits OR place = {WINDOW} ORDER BY id DESC LIMIT {MAX_CANDIDATES}"""
         rows = session.execute(text(query), values).all()
-        found = [PossibleMatch(row.id, row.task_id, row.task, load_message(row)) for row in rows]
-        return found, found[-1].id if len(found) == MAX_CANDIDATES else last
-
-    def count(self, session: Session, service: str, tenants: Tenants, before: int) -> int:
-        """Count the rows that a search has not reached."""
-        query = text(f"SELECT count(*) FROM {self._inbox} WHERE {_select(tenants)}")
-        return int(session.execute(query, _bind(service, tenants, before)).scalar_one())
-
-
-def _select(tenants: Tenants) -> str:
-    return f"id < :before AND service IN (:service, :outbox) {tenants.sql('tenant')}"
-
-
-def _bind(service: str, tenants: Tenants, before: int) -> dict[str, Any]:
-    return {"service": service, "outbox": outbox_service(service), "before": before, **tenants.parameters}
+        found = [PossibleMatch(row.id, row.task_id, row.task, load_message(row)) for row in rows if row.fits]
+        if rows and (len(rows) == MAX_CANDIDATES or rows[-1].place == WINDOW):
+            return Candidates(found, rows[-1].id, rows[-1].searched)
+        return Candidates(found)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from harness.core.errors import Refused
@@ -40,7 +40,9 @@ def job(view: View) -> Rendering:
     found = lookup.complete(job_id, stored, payload=True)
     workflow = lookup.find_workflow(job_id, found)
     if not (found or workflow.runs or workflow.unfinished):
-        return search(view, lookup, job_id, batches)
+        # A tracked task has no record between the end of its row and its worker's report, so its page keeps looking.
+        was_shown = view.is_refresh or view.notice is not None
+        return replace(search(view, lookup, job_id, batches), is_live=was_shown)
     view.query = {**view.query, "id": job_id}
     acts = _get_buttons(view, found[0]) if found else []
     model = _describe_workflow(view, workflow) | {
@@ -54,13 +56,14 @@ def job(view: View) -> Rendering:
         "results": None,
     }
     # Most IDs come from links, and only a number is likely to be an argument too. The script keeps the results.
-    if (view.do == "search" or job_id.isdecimal()) and not view.is_refresh:
+    if (view.do in ("search", "search-all") or job_id.isdecimal()) and not view.is_refresh:
         model["results"] = find_namesakes(view, lookup, job_id)
     if model["do"] == "stack":
         model |= {"stacks": [], "why": ""} if view.is_refresh else _read_stacks(view, found[0])
     # Every refresh searches the history, so a page stops once nothing more is expected.
     has_ended = all(each.state in (HistoryState.recorded, HistoryState.done) for each in found)
-    return Rendering("job.html", model, "jobs", is_live=bool(workflow.unfinished) or not has_ended)
+    continues = bool(workflow.unfinished) or any(each.status in CONTINUED for each in found)
+    return Rendering("job.html", model, "jobs", is_live=continues or not has_ended)
 
 
 def runs(view: View) -> Rendering:

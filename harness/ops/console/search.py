@@ -21,7 +21,10 @@ from harness.settings import Settings
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """Search results. `unseen` describes the omitted rows, and `rejection` why the history refused the search."""
+    """Search results. `unseen` describes the omitted rows, and `rejection` why the history refused the search.
+
+    `older` is the address of a search that includes the older waiting tasks, if this one has left some out.
+    """
 
     words: str
     waiting: list[dict[str, Any]] = field(default_factory=list)
@@ -32,6 +35,7 @@ class Results:
     skips_runs: bool = False
     is_cut: bool = False
     unseen: str = ""
+    older: str = ""
     rejection: str = ""
 
     @property
@@ -43,7 +47,8 @@ def find_results(view: View, lookup: TaskLookup, words: str, batches: tuple[Page
     """Search everything that the user may read."""
     if not view.may("view_payload"):
         return Results(words)
-    letters, waiting, left_out = view.reader.jobs.search(words, limit=ROWS)
+    is_thorough = view.do == "search-all" and not view.is_refresh
+    letters, waiting, left_out = view.reader.jobs.search(words, limit=ROWS, thorough=is_thorough)
     reader = lookup.unfinished
     reported = reader.search(words)
     # A worker knows more about a task than the row that it has been sent.
@@ -64,6 +69,7 @@ def find_results(view: View, lookup: TaskLookup, words: str, batches: tuple[Page
         # Hidden jobs can use up the search, and saying so only then would disclose them.
         is_cut=max(len(letters), len(waiting), len(unfinished)) >= ROWS or not view.reader.sees_everything,
         unseen=unseen and f"Not searched: {unseen}.",
+        older=view.link(do="search-all") if left_out and not is_thorough else "",
     )
     if lookup.has_history and not results.skips_runs:
         return replace(results, **search_runs(view, words, batches))
@@ -71,7 +77,7 @@ def find_results(view: View, lookup: TaskLookup, words: str, batches: tuple[Page
 
 
 def find_namesakes(view: View, lookup: TaskLookup, job_id: str) -> Results | None:
-    """Return the tasks that have an ID as their argument, or None if there are none."""
+    """Return the tasks that have an ID as their argument, or None if there are known to be none."""
     results = find_results(view, lookup, job_id)
     others = replace(
         results,
@@ -80,7 +86,7 @@ def find_namesakes(view: View, lookup: TaskLookup, job_id: str) -> Results | Non
         letters=[row for row in results.letters if not row["job_id"].startswith(job_id)],
         runs=[run for run in results.runs if not str(run.job_id).startswith(job_id)],
     )
-    return others if others.has_matches else None
+    return others if others.has_matches or others.older else None
 
 
 def search(view: View, lookup: TaskLookup, words: str, batches: tuple[PageCursor, ...] | None) -> Rendering:
@@ -91,6 +97,7 @@ def search(view: View, lookup: TaskLookup, words: str, batches: tuple[PageCursor
     model = {
         "words": words,
         "unseen": results.unseen,
+        "older": results.older,
         "recorded": _explain_records(view.reader.harness.settings) if view.do == "rules" else {},
         "why": _explain_absence(view, words, results.unseen),
     }

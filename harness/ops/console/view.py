@@ -134,7 +134,8 @@ class View:
     @property
     def scope_warning(self) -> str:
         """Explain which rows are hidden, so that an empty page is not mistaken for an all-clear."""
-        tenants = self.reader.tenants
+        is_audit = self.path == "/audit" and self.may("audit")
+        tenants = self.reader.only(Permission.audit).tenants if is_audit else self.reader.tenants
         what = f"{self.noun.capitalize()}s"
         if tenants.names is None:
             warning = (

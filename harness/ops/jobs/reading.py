@@ -20,7 +20,7 @@ from harness.ops.access.masking import mask_dead_letter, mask_inbox_row
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
 from harness.ops.jobs.running import RunningJob, RunningJobs
-from harness.ops.jobs.search import Matches, WaitingSearch
+from harness.ops.jobs.search import WaitingSearch
 from harness.ops.jobs.status import find_statuses
 from harness.ops.jobs.timeline import STEERING, HistoryState, JobHistory, Step, explain_waits, histories, waiting
 from harness.ops.letters.reading import DeadLetterReader
@@ -164,7 +164,9 @@ class JobReader(Collaborator):
         letter = life.dead_letter and mask_dead_letter(self.harness, life.dead_letter)
         return replace(life, steps=steps, row=row, dead_letter=letter)
 
-    def search(self, words: str, *, limit: int = 50) -> tuple[list[Row], list[dict[str, Any]], str]:
+    def search(
+        self, words: str, *, limit: int = 50, thorough: bool = False
+    ) -> tuple[list[Row], list[dict[str, Any]], str]:
         """Find dead letters and waiting jobs by ID prefix, argument value or `name=value`. Say what was left out."""
         name, equals, value = (part.strip() for part in words.partition("="))
         filters = [Filter(id_prefix=words)]
@@ -178,7 +180,9 @@ class JobReader(Collaborator):
         pages = [DeadLetterReader(self.scope).find(which, limit=limit) for which in filters]
         rows = {row.id: row for page in pages for row in page.rows}
         waits = self.find(JobFilter(id_prefix=words), limit=limit)
-        row_ids, unseen = WaitingSearch(self.scope).find(words, limit) if len(waits) < limit else Matches([])
+        if len(waits) == limit:
+            return [*rows.values()], waits, ""
+        row_ids, unseen = WaitingSearch(self.scope).find(words, limit, thorough=thorough)
         if others := {*row_ids} - {row["cursor"][1] for row in waits}:
             waits += self.find(JobFilter(row_ids=tuple(others)), limit=limit - len(waits))
         return [*rows.values()], waits, unseen

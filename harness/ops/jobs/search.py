@@ -1,4 +1,4 @@
-"""Search the arguments of every job and message that waits in PostgreSQL.
+"""Search the arguments of the jobs and messages that wait in PostgreSQL.
 
 No index holds them. The server picks the rows whose bytes could match, and their masked arguments then decide.
 """
@@ -18,8 +18,9 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.store.message_search import Clue, MessageSearch, PossibleMatch
 
-#: Seconds after which a search stops, and says how many rows it has left out.
-TIME_LIMIT = 3.0
+#: The rows after which a search stops unless it is thorough, and the seconds after which any search does.
+ROW_LIMIT = 20_000
+TIME_LIMIT = 20.0
 #: The most terms, and pieces of each value, by which the server picks rows. Fewer only let more rows through.
 MAX_CLUES = 4
 
@@ -34,8 +35,8 @@ class Matches(NamedTuple):
 class WaitingSearch(Collaborator):
     """Find waiting rows by the words that find a run in the history. The caller checks their data levels."""
 
-    def find(self, words: str, limit: int) -> Matches:
-        """Return up to `limit` matches among the identity's tenants."""
+    def find(self, words: str, limit: int, *, thorough: bool) -> Matches:
+        """Return up to `limit` matches among the identity's tenants. `thorough` goes on past `ROW_LIMIT`."""
         scope = self.scope.narrowed(Permission.view, Permission.view_payload)
         search = Search.parse(words)
         prefix = words if may_be_prefix(words) else None
@@ -45,19 +46,21 @@ class WaitingSearch(Collaborator):
         deadline = time.monotonic() + TIME_LIMIT
         found: list[int] = []
         before: int | None = 2**63 - 1
+        searched = 0
         with scope.begin() as session:
             while before is not None:
-                rows, before = queries.read(session, self.service, scope.tenants, readings, prefix, before)
+                rows, before, count = queries.read(session, self.service, scope.tenants, readings, prefix, before)
+                searched += count
                 for row in rows:
                     is_prefixed = prefix is not None and row.job_id.startswith(prefix)
                     if is_prefixed or search.matches(self._read_arguments(row), row.job_id, row.task):
                         found.append(row.id)
                     if len(found) == limit:
                         return Matches(found)
-                if before is not None and time.monotonic() > deadline:
-                    left = queries.count(session, self.service, scope.tenants, before)
-                    oldest = pluralize(left, "oldest task") if scope.sees_all_levels else "oldest tasks"
-                    return Matches(found, f"the arguments of the {oldest} in PostgreSQL" if left else "")
+                is_spent = time.monotonic() > deadline or (searched >= ROW_LIMIT and not thorough)
+                if before is not None and is_spent:
+                    newest = pluralize(searched, "newest task") if scope.sees_all_levels else "newest tasks"
+                    return Matches(found, f"the arguments of all but the {newest} in PostgreSQL")
         return Matches(found)
 
     def _read_arguments(self, row: PossibleMatch) -> dict[str, Any] | None:

@@ -25,8 +25,8 @@ BUDGETS = {
     "/api/v1/dead-letters?tenant=t7": (6, 1_800, 1_900),
     "/api/v1/dead-letters?argument=account:{id}": (6, 300, 300),
     "/api/v1/causes": (2, 200, 200),
-    "/jobs?id=job-": (150, 2_100_000, 110_000),
-    "/jobs?id={id}": (150, 2_100_000, 110_000),
+    "/jobs?id=job-": (31, 43_000, 5_800),
+    "/jobs?id={id}": (41, 40_000, 4_800),
     "/dead-letters?q=nowhere": (10, 6_700, 5_300),
     "/dead-letters?q=Timeout:+no+answer+from+{group}+in+10+s": (13, 3_900, 3_600),
     "/dead-letters?job=none": (4, 200, 300),
@@ -63,8 +63,5 @@ BUDGETS = {
     "/schedule": (5, 200, 200),
 }
 PAGES = tuple(BUDGETS)
-#: The searches that read the whole inbox. Their own budget comes on top of `COLD_BUDGET`.
-SCANS = ("/jobs?id=job-", "/jobs?id={id}")
 #: The pages that may grow with the tables, and why. Their budgets still apply.
 MAY_GROW = {"/jobs?state=queued": "It sorts every job that is in flight, and one waiting job in a thousand is."}
-MAY_GROW |= dict.fromkeys(SCANS, "No index has the arguments of waiting jobs, so a search reads them all.")

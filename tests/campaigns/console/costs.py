@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from operator import add
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from harness.ops.access.identity import Permission
-from tests.campaigns.console.budgets import BUDGETS, COLD_BUDGET, MAY_GROW, SCANS
+from tests.campaigns.console.budgets import BUDGETS, COLD_BUDGET, MAY_GROW
 from tests.ops.console.conftest import Console
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
@@ -127,8 +126,7 @@ def find_excess(costs: Mapping[str, PageCost], batches: int) -> Iterator[str]:
     """Describe each page that is over its budget, or reads the history's `batches` more than once."""
     for page, (cold, warm) in costs.items():
         yield from (f"{page} is over its budget: {excess}" for excess in _compare(warm, BUDGETS[page]))
-        limits = map(add, COLD_BUDGET, BUDGETS[page]) if page in SCANS else COLD_BUDGET
-        yield from (f"{page} (cold) is over the budget: {excess}" for excess in _compare(cold, limits))
+        yield from (f"{page} (cold) is over the budget: {excess}" for excess in _compare(cold, COLD_BUDGET))
         if cold.history > batches + SLACK_ROWS:
             yield f"{page} reads {cold.history:,} of the history's {batches:,} batches"
 

@@ -3,6 +3,7 @@
 from benchmarks.console import build_figures
 from tests.campaigns.console import costs
 from tests.campaigns.console.costs import Cost, PageCost
+from tests.campaigns.console.load import WAITING
 from tests.ops.console.one_cause import fail
 from tests.rigs.servers import run_sql
 
@@ -16,6 +17,18 @@ def test_cause_and_overview_read_no_more_at_ten_times_the_size(place):
     small, large = measured
     for page in small:
         assert large[page].cold.rows <= small[page].cold.rows + 500, (page, measured)
+
+
+def test_search_reads_no_more_waiting_jobs_at_three_times_the_size(place, monkeypatch):
+    monkeypatch.setattr("harness.store.message_search.WINDOW", 1000)
+    monkeypatch.setattr("harness.ops.jobs.search.ROW_LIMIT", 1000)
+    measured = []
+    for first, last in ((1, 7000), (7001, 21_000)):
+        place.run(WAITING, first=first, last=last)
+        run_sql(place.url, "ANALYZE core.inbox")
+        measured.append(costs.measure(place, {"search": "/jobs?id=777"})["search"].warm)
+    small, large = measured
+    assert 1000 <= large.rows <= small.rows + 500, measured
 
 
 def test_page_that_scans_a_table_is_reported():

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 import pytest
 import uvicorn
+from fastapi import FastAPI
 
 from harness import Harness
 from harness.ops.console.app import create_app
@@ -46,17 +47,26 @@ def night(servers: Servers) -> Iterator[Night]:
 def serve(harness: Harness, night: Night | None = None) -> Iterator[Console]:
     """Run the console of a harness in a thread."""
     app = create_app(harness)
+    try:
+        with listen(app) as url:
+            yield Console(url, night, app, harness)
+    finally:
+        app.state.access.database.dispose()
+
+
+@contextmanager
+def listen(app: FastAPI) -> Iterator[str]:
+    """Serve an app in a thread, and yield its URL."""
     listening = socket.create_server(("127.0.0.1", 0))
     server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=1, lifespan="off"))
     thread = threading.Thread(target=server.run, kwargs={"sockets": [listening]}, name="console")
     thread.start()
     try:
         until(lambda: server.started, 30, "the console answers")
-        yield Console(f"http://127.0.0.1:{listening.getsockname()[1]}", night, app, harness)
+        yield f"http://127.0.0.1:{listening.getsockname()[1]}"
     finally:
         server.should_exit = True
         thread.join(10)
-        app.state.access.database.dispose()
 
 
 @pytest.fixture(scope="module")
