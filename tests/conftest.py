@@ -20,6 +20,7 @@ from harness.schema import migrations
 from tests.rigs.browser import Browser, chromium_missing
 from tests.rigs.browser import running as browser_running
 from tests.rigs.dead_letters import Place
+from tests.rigs.nginx import nginx_missing
 from tests.rigs.pgbouncer import PgBouncer
 from tests.rigs.rabbitmq4 import rabbitmq4_missing
 from tests.rigs.servers import (
@@ -67,6 +68,7 @@ OPTIONAL_SERVERS: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
     "rabbitmq4": ({"rabbitmq4"}, "RabbitMQ 4", rabbitmq4_missing),
     "browser": ({"browser"}, "browser", chromium_missing),
     "pgbouncer": ({"pgbouncer"}, "pgbouncer", pgbouncer_missing),
+    "nginx": (set(), "nginx", nginx_missing),
     "prometheus": (set(), "Prometheus", prometheus_missing),
 }
 
@@ -82,6 +84,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "rabbitmq: needs RabbitMQ (marked by the fixtures)")
     config.addinivalue_line("markers", "pgbouncer: needs pgbouncer (marked by the fixture)")
     config.addinivalue_line("markers", "rabbitmq4: needs RabbitMQ 4 from conda-forge")
+    config.addinivalue_line("markers", "nginx: needs nginx")
     config.addinivalue_line("markers", "prometheus: needs prometheus and promtool")
     config.addinivalue_line("markers", "browser: needs chromium (marked by the fixture)")
     config.addinivalue_line("markers", "redis: runs on a Redis-protocol broker (marked by the fixtures)")

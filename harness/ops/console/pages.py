@@ -135,18 +135,18 @@ def _find_notice(view: View) -> Notice | None:
 
 # -- forms -------------------------------------------------------------------------------------------------------------
 
-#: Notices shown after an action, by the URL's `told` parameter.
+#: Notices shown after an action, by the URL's `told` parameter. The page changes, so they name no state.
 NOTICES = {
-    "replayed": Notice("Replayed. The {noun} is in the inbox, and this page will show its result."),
-    "replaying": Notice("Replaying the selection, oldest first."),
+    "replayed": Notice("Replayed. This page shows the result."),
+    "replaying": Notice("Replayed the selection, oldest first."),
     "resolved": Notice("The job had already succeeded. The dead letter is closed.", "Nothing was sent.", "green"),
-    "changed": Notice("A new {noun} with these arguments is in the inbox. This dead letter is closed."),
+    "changed": Notice("A new {noun} with these arguments was sent. This dead letter is closed."),
     "discarded": Notice("Discarded. The {noun} will not run."),
     "discarding": Notice("Discarded. These {noun}s will not run."),
     "noted": Notice("Note added."),
     "muted": Notice("Muted. Its dead letters stay open."),
     "unmuted": Notice("Unmuted."),
-    "now": Notice("The next attempt is due now."),
+    "now": Notice("Made due."),
     "postponed": Notice("Postponed. This did not use an attempt."),
     "cancelled": Notice("Cancelled. The {noun} becomes a dead letter, which can be replayed."),
     "requested": Notice("The job was asked to stop. It may still finish, and this page will show its outcome."),
@@ -159,7 +159,7 @@ NOTICES = {
     "run": Notice("Sent. The schedule is unchanged."),
     "drained": Notice("The worker has stopped consuming. It shows that in its next report."),
     "undrained": Notice("The worker is consuming again. It shows that in its next report."),
-    "resumed": Notice("Resumed. The work that nothing else holds is being released."),
+    "resumed": Notice("Resumed. That releases the work that nothing else holds."),
 }
 
 

@@ -38,7 +38,7 @@ DESCRIPTIONS: dict[str, str] = {
     Action.viewed: "viewed {}",
     Action.revealed: "revealed the masked values of {}",
     Action.bulk_stopped: "stopped a bulk operation",
-    Action.edited: "edited {} and replayed it as a new job",
+    Action.edited: "edited and replayed {}",
     Action.bulk: "started a bulk operation",
     Action.muted: "muted {}",
     Action.purged: "deleted old closed dead letters",

@@ -136,7 +136,7 @@ function settle(page) {
 
 // Return why the page must not change now: that would move a row or a button that the user is after.
 function findHold(page) {
-  const targets = (where) => $$("#main :is(tr, a, button)", where).filter((each) => !each.closest(KEPT)).map(keyOf).join();
+  const targets = (where) => $$("#main :is(tr, a, form, button)", where).filter((each) => !each.closest(KEPT)).map(keyOf).join();
   if (targets(page) === targets(document)) return null;
   if ($("td input:checked")) return "rows are selected";
   return Date.now() - aimedAt < AIMING ? "you point at it" : null;

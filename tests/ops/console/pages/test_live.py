@@ -1,11 +1,9 @@
 """A live page equals a reload, keeps what its user is doing, and says when it cannot be updated."""
 
 import re
-import threading
-from contextlib import closing, suppress
-from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import closing
 
+import httpx2
 import pytest
 from playwright.sync_api import expect
 
@@ -22,7 +20,8 @@ from tests.ops.console.pages.conftest import serve
 from tests.ops.console.pages.night import make_app
 from tests.ops.console.scenes import Scene, report
 from tests.rigs.dead_letters import SERVICE
-from tests.rigs.waiting_jobs import HOUR, add, set_aside
+from tests.rigs.nginx import LOGIN, Nginx
+from tests.rigs.waiting_jobs import HOUR, add, add_to_outbox, set_aside
 
 #: Returns the merged page and a reload, without the tokens and times that differ in any two renderings.
 COMPARE = r"""async () => {
@@ -56,6 +55,7 @@ def page(console, browser):
     """A signed-in page that is updated only when the test calls `refresh()`."""
     opened = browser.open(console.link(), height=1400)
     opened.context.add_init_script("window.setTimeout = () => {}")
+    opened.context.add_init_script("Date.now = () => performance.timeOrigin")  # a pointer at rest keeps aiming
     yield opened
     browser.forget()
 
@@ -155,6 +155,30 @@ def test_rows_do_not_move_under_the_pointer_or_a_selection(console, place, page)
     expect(rows).to_have_text(["second", "first"])
 
 
+def test_button_under_the_pointer_keeps_its_subject(console, page):
+    pausing = Admin(console.harness, Identity.superuser("Kim")).pausing
+    pausing.pause(What.tenant, "acme", "unpaid")
+    page.goto(f"{console.url}/inbox")
+    page.get_by_role("button", name="Resume").hover()
+    pausing.resume(What.tenant, "acme")
+    pausing.pause(What.tenant, "globex", "fraud")
+    refresh(console, page)
+    page.get_by_role("button", name="Resume").click()
+    expect(page.locator("#told")).to_contain_text("Nothing was done")
+    assert [pause.name for pause in pausing.find()] == ["globex"]
+
+
+def test_page_of_a_task_that_has_no_record_for_a_moment_stays_live(console, place, page):
+    add_to_outbox(place, "mail-1")
+    page.goto(f"{console.url}/jobs?id=mail-1")
+    place.run("DELETE FROM core.inbox")
+    refresh(console, page)
+    expect(page.locator("h1")).to_have_text("No record matches")
+    report(place, versions={}, running=[{"job_id": "mail-1", "task": "mail", "tenant": None, "started": 1.8e9}])
+    refresh(console, page)
+    expect(page.locator("h1")).to_contain_text("Running")
+
+
 def test_updates_audit_only_new_reads(console, place, page):
     first = place.dead("first")
     page.goto(f"{console.url}/dead-letters")
@@ -196,50 +220,24 @@ def test_revoked_token_gets_no_update_and_its_form_survives_a_new_sign_in(consol
     expect(page.locator(".lead")).to_contain_text(re.compile("By lee .*: Paid by hand"))
 
 
-class Proxy(BaseHTTPRequestHandler):
-    """Authenticates everyone as Kim. Its server's `mode` makes it ask for a sign-in, or lose each answer."""
-
-    def do_GET(self):
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        status, headers, answer = 200, [("Content-Type", "text/html")], b"<h1>Sign in to the proxy</h1>"
-        if self.server.mode != "signed out":
-            with closing(HTTPConnection(self.server.upstream)) as upstream:
-                identity = {"X-Forwarded-User": "Kim", "X-Forwarded-Groups": "ops"}
-                upstream.request(self.command, self.path, body, dict(self.headers) | identity)
-                response = upstream.getresponse()
-                status, headers, answer = response.status, response.getheaders(), response.read()
-        if self.server.mode == "broken":
-            status, headers, answer = 502, [("Content-Type", "text/html")], b"<h1>Bad Gateway</h1>"
-        with suppress(ConnectionError):
-            self.send_response(status)
-            for header in headers:
-                self.send_header(*header)
-            self.end_headers()
-            self.wfile.write(answer)
-
-    do_POST = do_GET
-
-    def log_message(self, *args): ...
-
-
-def test_form_survives_a_proxys_sign_in_and_its_502_and_acts_once(console, place, page):
+@pytest.mark.nginx
+def test_form_survives_a_proxys_sign_in_and_its_502_and_acts_once(console, place, browser, tmp_path):
     letter = place.dead("first")
-    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
-        proxy.upstream, proxy.mode = console.url.removeprefix("http://"), "working"
-        threading.Thread(target=proxy.serve_forever, daemon=True).start()
-        try:
-            page.goto(f"http://127.0.0.1:{proxy.server_port}/dead-letters/{letter}?do=discard")
-            page.get_by_label("Reason").fill("Paid by hand")
-            for proxy.mode, text in (("signed out", "instead of the console"), ("broken", "answered 502")):
-                page.get_by_role("button", name="Discard").click()
-                expect(page.get_by_role("alert")).to_contain_text(text)
-                expect(page.get_by_role("link", name="Sign in")).to_be_visible(visible=proxy.mode == "signed out")
-                expect(page.get_by_label("Reason")).to_have_value("Paid by hand")
-            proxy.mode = "working"
+    with Nginx(tmp_path / "nginx", console.url) as proxy:
+        assert httpx2.get(proxy.url, headers={"X-Forwarded-User": "Lee"}).status_code == 401
+        page = browser.open(f"{proxy.url}/dead-letters/{letter}?do=discard", login=LOGIN)
+        page.set_extra_http_headers({"X-Forwarded-User": "Lee"})  # which the proxy overwrites
+        page.get_by_label("Reason").fill("Paid by hand")
+        for mode, text in (("signed-out", "instead of the console"), ("losing", "answered 502")):
+            proxy.set_mode(mode)
             page.get_by_role("button", name="Discard").click()
-            expect(page.locator("#told")).to_contain_text("Discarded.")
-            expect(page.get_by_role("alert")).to_have_count(0)
-        finally:
-            page.close()
-            proxy.shutdown()
-    assert place.audit(letter).count(("discarded", "Kim", "Paid by hand")) == 1
+            expect(page.get_by_role("alert")).to_contain_text(re.compile(f"{text}.* Your input is kept"))
+            expect(page.get_by_role("link", name="Sign in")).to_be_visible(visible=mode == "signed-out")
+            expect(page.get_by_label("Reason")).to_have_value("Paid by hand")
+        assert place.letter(letter).status == "discarded"
+        proxy.set_mode("working")
+        page.get_by_role("button", name="Discard").click()
+        expect(page.locator("#told")).to_contain_text("Discarded.")
+        expect(page.get_by_role("alert")).to_have_count(0)
+        browser.forget()
+    assert place.audit(letter).count(("discarded", "kim", "Paid by hand")) == 1

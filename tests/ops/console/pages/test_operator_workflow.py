@@ -89,7 +89,7 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     page.get_by_label("month").fill("2026-12")
     act(page, "Review changes")
     act(page, "Replay as a new job")
-    expect(notice).to_contain_text("A new job with these arguments is in the inbox")
+    expect(notice).to_contain_text("A new job with these arguments was sent")
     assert [trouble[:3] for trouble in browser.page_errors] == ["409"]
     browser.page_errors.clear()
 
@@ -101,7 +101,7 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     expect(lead).to_contain_text("Blocked. 18 jobs of account-4711 have been waiting behind it")
     browser.shot(page, "console-dead-letter")
     act(page, "Replay")
-    expect(notice).to_contain_text("Replayed. The job is in the inbox")
+    expect(notice).to_contain_text("Replayed. This page shows the result")
     assert night.work() == 1
     expect(lead).to_contain_text("Succeeded")
     page.get_by_role("link", name="Inbox").click()
