@@ -21,7 +21,7 @@ class DjangoObserver(JobObserver):
         self._in_block = is_in_block
         #: The callbacks of the handler's current outermost block.
         self._block_snapshots: list[Snapshot] = []
-        self._recorded: Recorded = {}
+        self._recorded = Recorded()
         self.tenant_settings = TenantSettings()
         self._settings = SettingsSwitcher(transaction.raw.run)
         self._scope = SettingsScope()
@@ -37,7 +37,7 @@ class DjangoObserver(JobObserver):
 
     def after_pause(self) -> None:
         super().after_pause()
-        self._recorded.clear()
+        self._recorded = Recorded()
         self._settings.switch(self._scope)
         self._settings = SettingsSwitcher(self.transaction.raw.run)
         self._scope = SettingsScope()

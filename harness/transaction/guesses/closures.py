@@ -12,12 +12,12 @@ update. So is the private state of a library's objects, such as a pool or a sock
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import lru_cache, partial
 from itertools import chain, islice, repeat
-from operator import is_
+from operator import is_, itemgetter
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -47,6 +47,8 @@ _SCALARS = frozenset((str, int, float, bool, bytes, type(None), ModuleType))
 
 #: The name of an object, for messages, and the object.
 _Reference = tuple[str, Any]
+_get_name = itemgetter(0)
+_get_object = itemgetter(1)
 _Names = dict[str, set[str]]
 
 
@@ -91,12 +93,17 @@ class _Recording:
         if id(value) in visited:
             return 0
         visited[id(value)] = value
+        references = list(self._record(name, value))
+        # Not isinstance(), which would evaluate a lazy proxy.
+        if len(references) >= _MANY and all(map(_holds_state, set(map(type, map(_get_object, references))))):
+            pending.extend(references)
+            return len(references)
         appended = 0
-        for found in self._record(name, value):
-            kind = type(found[1])  # not isinstance(), which would evaluate a lazy proxy
+        for found in references:
+            kind = type(found[1])
             if kind in _CALLABLES:  # functions come first: their code shows which parts of the other objects matter
                 pending.appendleft(found)
-            elif kind not in _SCALARS and not issubclass(kind, type):
+            elif _holds_state(kind):
                 pending.append(found)
                 appended += 1
         return appended
@@ -205,14 +212,15 @@ class _Contents:
 
     def __init__(self, objects: Iterable[Any], slots: list[tuple[Any, str]]) -> None:
         self._objects = list(objects)
-        self._dicts: list[dict[Any, Any]] = []
-        self._sequences: list[Any] = []
+        #: The collections, and the views of dictionaries, that are compared in full.
+        self._short: list[Collection[Any]] = []
+        #: Those of which only the first items are.
+        self._long: list[Collection[Any]] = []
         self._owners: list[Any] = []
-        self._attributes: list[dict[str, Any]] = []
         self._slots = slots
         for each in self._objects:
             self._add(each)
-        self._sized = [*self._dicts, *self._sequences, *self._attributes]
+        self._sized = [*self._short, *self._long]
         self._lengths = list(map(len, self._sized))
         self._held = list(self._list_held())
 
@@ -223,19 +231,19 @@ class _Contents:
     def _add(self, value: Any) -> None:
         kind = type(value)
         if issubclass(kind, _COLLECTIONS):
-            (self._dicts if issubclass(kind, dict) else self._sequences).append(value)
+            parts: list[Any] = [dict.keys(value), dict.values(value)] if issubclass(kind, dict) else [value]
+            is_short = kind in _COLLECTIONS and len(value) <= _MAX_ITEMS  # a subclass may yield more than its length
+            (self._short if is_short else self._long).extend(parts)
         elif type(attributes := _read(value, "__dict__")) is dict:
             self._owners.append(value)
-            self._attributes.append(attributes)
+            self._short += [attributes, attributes.values()]
 
     def _list_held(self) -> Iterator[object]:
-        items = chain(self._sequences, map(dict.keys, self._dicts), map(dict.values, self._dicts))
         return chain(
             map(type, self._objects),
-            map(_read, self._owners, repeat("__dict__")),
-            chain.from_iterable(map(islice, items, repeat(_MAX_ITEMS))),
-            chain.from_iterable(self._attributes),
-            chain.from_iterable(map(dict.values, self._attributes)),
+            map(object.__getattribute__, self._owners, repeat("__dict__")),
+            chain.from_iterable(self._short),
+            chain.from_iterable(map(islice, self._long, repeat(_MAX_ITEMS))),
             (_read(place, name) for place, name in self._slots),
         )
 
@@ -258,6 +266,7 @@ class _Rest:
         self._is_cut_short = self._steps <= len(self._start) and len(visited) == _MAX_OBJECTS
         if self._is_cut_short:
             del self._start[self._steps :]
+        self._start_names = list(map(_get_name, self._start))
         objects = [value for key, value in visited.items() if key not in self._skipped]
         self._skipped &= self._seen
         self.functions = [each for each in objects if type(each) is FunctionType]
@@ -277,13 +286,42 @@ class _Rest:
             return False
         return (
             self._seen.intersection(visited) == self._skipped
-            and all(old[1] is new[1] and old[0] == new[0] for old, new in zip(self._start, pending, strict=False))
+            and all(map(is_, map(_get_object, self._start), map(_get_object, pending)))
+            and list(map(_get_name, islice(pending, len(self._start)))) == self._start_names
             and self._contents.is_unchanged()
         )
 
 
-#: The latest `_Rest` for each set of names. The snapshots of one transaction share it.
-Recorded = dict[object, _Rest]
+class Recorded:
+    """What the earlier snapshots of one transaction have recorded, which the next one uses if it is still the same."""
+
+    def __init__(self) -> None:
+        #: The latest `_Rest` for each set of names.
+        self.rests: dict[object, _Rest] = {}
+        self._globals = _NO_GLOBALS
+        self._samples: dict[int, list[Any]] = {}
+
+    def share_globals(self, found: Globals) -> Globals:
+        """Return `found`, or the previous snapshot's equal."""
+        if not found.is_same(self._globals):
+            self._globals = found
+        return self._globals
+
+    def share_samples(self, recording: _Recording) -> None:
+        """Replace the recording's long samples with those of the previous snapshot that hold the same objects."""
+        earlier = self._samples
+        self._samples = {}
+        for index, (name, value, length, sample) in enumerate(recording.collections):
+            if len(sample) < _MANY:
+                continue
+            shared = earlier.get(id(value), [])
+            if len(shared) == len(sample) and all(map(is_, shared, sample)):
+                recording.collections[index] = (name, value, length, shared)
+            else:
+                shared = sample
+            self._samples[id(value)] = shared
+
+
 #: The differences that were found at one moment. The snapshots that are settled together share it.
 Compared = dict[_Recording, _Differences]
 _NO_GLOBALS = Globals()
@@ -309,6 +347,9 @@ class Snapshot:
         """Record the state now, when a plain task would run the callback. Those of one commit share a `context`."""
         self._recordings, functions = self._record_references(recorded)
         self._globals = Globals(functions)
+        if recorded is not None:
+            self._globals = recorded.share_globals(self._globals)
+            recorded.share_samples(self._recordings[0])
         self._context = copy_context() if context is None else context
         self._has_models = any(each.has_models for each in self._recordings)
         self._record_thread_locals(self._recordings[-1].names)
@@ -328,9 +369,10 @@ class Snapshot:
         if recorded is None or not pending or len(visited) == _MAX_OBJECTS:
             return [own], functions
         key = tuple((instruction, frozenset(used)) for instruction, used in own.names.items())
-        if key not in recorded or not recorded[key].is_same(pending, visited):
-            recorded[key] = _Rest(_Recording(own.names), pending, visited)
-        return [own, recorded[key].recording], functions + recorded[key].functions
+        rest = recorded.rests.get(key)
+        if rest is None or not rest.is_same(pending, visited):
+            rest = recorded.rests[key] = _Rest(_Recording(own.names), pending, visited)
+        return [own, rest.recording], functions + rest.functions
 
     def _record_thread_locals(self, names: _Names) -> None:
         """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
@@ -381,6 +423,11 @@ class Snapshot:
                 if is_thread_local and _read(change.place, change.key) is not change.old:
                     _warn_of_replaced_thread_local(change.key)
             return result
+
+
+def _holds_state(kind: type) -> bool:
+    """Return whether the objects of a class are recorded for their data."""
+    return kind not in _SCALARS and kind not in _CALLABLES and not issubclass(kind, type)
 
 
 def _compare_all(recordings: Sequence[_Recording], compared: Compared) -> list[_Differences]:

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
+from itertools import chain
+from operator import is_
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -54,6 +56,17 @@ class Globals:
         self.read = [found for each in self._callback for found in _find_globals(each) if found.value is not None]
         self._handler = _read_stack() if self.read else ([], [])
         self._was_alone = bool(self.read) and _is_alone()
+
+    def is_same(self, other: "Globals") -> bool:
+        """Return whether both have recorded the very same code and values."""
+        if [each.name for each in self.read] != [each.name for each in other.read]:
+            return False
+        ours, theirs = self._list_objects(), other._list_objects()
+        return len(ours) == len(theirs) and all(map(is_, ours, theirs))
+
+    def _list_objects(self) -> list[object]:
+        read = ((each.place, each.value) for each in self.read)
+        return [*chain(*self._callback, *read), self._was_alone, *chain(*self._handler)]
 
     def is_assigned_by_callback(self, found: Global) -> bool:
         """Return whether the callback may update a global, such as a counter, and so needs its latest value."""

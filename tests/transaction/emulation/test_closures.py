@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.transaction.guesses.closures import Snapshot
+from harness.transaction.guesses.closures import Recorded, Snapshot
 
 
 def test_executor_that_was_shut_down_stays_shut_down():
@@ -69,7 +69,7 @@ ROWS = pytest.mark.parametrize("build", [dict, SimpleNamespace, Slotted, Model])
 @pytest.mark.parametrize("count", [20, 500])
 def test_callbacks_over_one_list_each_see_their_own_moment(build, count):
     rows = [build(state=0) for _ in range(count)]
-    recorded, compared, snapshots, expected = {}, {}, [], []
+    recorded, compared, snapshots, expected = Recorded(), {}, [], []
     for step in range(30):
         if step % 3 == 0:
             write_state(rows[step % 20], step)
@@ -87,7 +87,7 @@ def test_callbacks_over_one_list_each_see_their_own_moment(build, count):
 
 def test_change_inside_a_shared_list_fails_only_the_callbacks_before_it():
     rows = [[number] for number in range(20)]
-    recorded, compared = {}, {}
+    recorded, compared = Recorded(), {}
     snapshots = [Snapshot(lambda: len(rows)) for _ in range(4)]
     for snapshot in snapshots[:2]:
         snapshot.take(recorded=recorded)
@@ -100,7 +100,7 @@ def test_change_inside_a_shared_list_fails_only_the_callbacks_before_it():
 @ROWS
 def test_callbacks_over_one_list_record_its_items_once(build):
     rows = [build(state=0) for _ in range(200)]
-    recorded = {}
+    recorded = Recorded()
     snapshots = [Snapshot(lambda index=index: read_state(rows[index])) for index in range(200)]
     snapshots.pop().take(recorded=recorded)
     tracemalloc.start()
@@ -110,4 +110,26 @@ def test_callbacks_over_one_list_record_its_items_once(build):
         held = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert held / len(snapshots) < 8000  # a recording of 100 rows alone takes 20,000 bytes or more
+    assert held / len(snapshots) < 2000  # a recording of 100 rows alone takes 20,000 bytes or more
+
+
+MODE = "first"
+
+
+def test_callbacks_share_only_the_globals_that_are_unchanged(monkeypatch):
+    recorded = Recorded()
+    snapshots = [Snapshot(lambda: MODE) for _ in range(4)]
+    for snapshot, mode in zip(snapshots, ["first", "first", "second", "second"], strict=True):
+        monkeypatch.setitem(globals(), "MODE", mode)
+        snapshot.take(recorded=recorded)
+    assert [snapshot.find_changed_global(by_anyone=True) for snapshot in snapshots] == ["MODE", "MODE", None, None]
+
+
+def test_replaced_item_of_a_shared_list_fails_only_the_callbacks_before_it():
+    ids = list(range(20))
+    recorded = Recorded()
+    snapshots = [Snapshot(lambda: len(ids)) for _ in range(4)]
+    for snapshot, last in zip(snapshots, [19, 19, 20, 20], strict=True):
+        ids[-1] = last
+        snapshot.take(recorded=recorded)
+    assert [snapshot.settle() for snapshot in snapshots] == ["ids", "ids", None, None]
