@@ -124,6 +124,10 @@ _ENVELOPES = ("datetime", "date", "time", "decimal", "uuid", "bytes", "base64")
 #: A date, time or duration, as JSON and as a repr.
 _TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d?:\d\d|-?PT?\d|-?\d+ days?, ")
 _TIME_REPR = re.compile(r"(?:date|time|timedelta|duration)\((?:\w+=)?-?\d", re.I)
+#: Text without any of these has neither an escaped nor an abbreviated form of a secret.
+_ESCAPE_OR_CUT = re.compile(r"[^\0-\x7f]|[\\%+]|''|\.\.\.")
+#: A shorter secret is not looked for in errors.
+_MIN_SECRET_LENGTH = 3
 _NOT_FINITE = {"NaN": "nan", "Infinity": "inf", "-Infinity": "-inf"}
 
 
@@ -518,6 +522,28 @@ def masked_values(original: Any, masked: Any) -> Iterator[str]:
             yield from (original[start:end] for start, end in _find_in_text(original))
 
 
+def may_quote(text: str, value: Any) -> bool:
+    """Return whether `text` may hold anything that `masked_values` could yield for `value`, whatever is masked.
+
+    This is much faster than finding out what is.
+    """
+    if _ESCAPE_OR_CUT.search(text):
+        return True
+    keys: set[str] = set()
+    scalars: set[str] = set()
+    level = [value]
+    while level:
+        dicts = [each for each in level if isinstance(each, dict)]
+        lists = [each for each in level if isinstance(each, list)]
+        keys.update(*dicts)
+        scalars.update([str(each) for each in level if each is not None and not isinstance(each, (dict, list))])
+        level = [*chain.from_iterable(map(dict.values, dicts)), *chain.from_iterable(lists)]
+    carriers = {*filter(_MARK_IN_TEXT.search, scalars), *filter(KNOWN_TOKEN.search, scalars)}
+    carriers.update(each for each in scalars if "<U+" in each)
+    candidates = chain(scalars, masked_values([dict.fromkeys(keys), *carriers], MASK))
+    return any(len(each) >= _MIN_SECRET_LENGTH for each in filter(text.__contains__, candidates))
+
+
 def _mask_abbreviated(text: str, secret: str) -> str:
     """Mask the start of `secret` before an ellipsis and its end after one, as in pydantic's and reprlib's output."""
     if "..." not in text and "…" not in text:
@@ -537,7 +563,9 @@ def _mask_abbreviated(text: str, secret: str) -> str:
 
 def build_scrubber(secrets: Iterable[str]) -> Callable[[Any], Any]:
     """Return a function that masks these secrets, and all that `mask_text` finds, in a structure of strings."""
-    known = {form for secret in secrets if len(secret) > 2 for form in (secret, restore_characters(secret))}
+    known = {
+        form for secret in secrets if len(secret) >= _MIN_SECRET_LENGTH for form in (secret, restore_characters(secret))
+    }
     in_urls = {encode(secret, safe="", errors="replace") for secret in known for encode in (quote, quote_plus)}
     forms = sorted(in_urls.union(*map(_spellings, known)), key=len)
 

@@ -30,8 +30,8 @@ from harness.core.reasons import (
     count_attempts,
     get_replay_warning,
 )
-from harness.core.redaction import mask_by_name
-from harness.jobs.masking import Masker
+from harness.core.redaction import mask_by_name, may_quote
+from harness.jobs.masking import Masker, is_call
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_dead_letter, present_audit_entry, unmasked_dead_letter, without_payload
 from harness.ops.access.scope import Collaborator, Scope
@@ -390,7 +390,10 @@ class DeadLetterReader(Collaborator):
 
     def _to_listed(self, letter: DeadLetter) -> DeadLetter:
         """Mask only the error, and drop whatever else could hold a secret."""
-        masker = Masker(self.harness, letter.task, letter.payload, letter.message.headers, letter.message.content_type)
+        view = letter.payload
+        if is_call(view) and not may_quote(letter.error_message, view):  # so it does not matter which are secret
+            view = {"args": [], "kwargs": {}}
+        masker = Masker(self.harness, letter.task, view, letter.message.headers, letter.message.content_type)
         listed = replace(letter, error_message=masker.scrub(letter.error_message), traceback="", failures=[])
         return without_payload(listed)
 

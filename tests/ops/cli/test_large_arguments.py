@@ -1,6 +1,7 @@
 """An argument is found and shown, however large the one before it is."""
 
 import bz2
+import cProfile
 import json
 import pickle
 import zlib
@@ -126,3 +127,39 @@ def test_page_of_a_search_masks_only_its_own_matches(shell, place, monkeypatch):
     monkeypatch.setattr(reading, "Masker", lambda *given: built.append(given) or masker(*given))
     page = shell.json("dead-letters", "list", "--argument", "account=7", "--limit", 2)
     assert (page["total"], page["next"], len(built)) == (20, 19, 6)
+
+
+def test_page_does_not_mask_arguments_that_no_error_quotes(shell, store):
+    def count_calls():
+        with cProfile.Profile() as profile:
+            shell.json("dead-letters", "list", "--limit", 1)
+        return sum(each.callcount for each in profile.getstats() if not isinstance(each.code, str))
+
+    store(message("small", "load", rows=build_rows(1), shop_id=7))
+    count_calls()  # imports the command
+    small = count_calls()
+    store(message("large", "load", rows=build_rows(10_000), shop_id=7))
+    assert count_calls() < small + 2000
+
+
+@pytest.mark.parametrize(
+    ("row", "quoted"),
+    [
+        ({"password": "dummy-4711"}, "dummy-4711"),
+        ({"password": 4711}, "4711"),
+        ({"password": "dummy 4711"}, "dummy+4711"),
+        ({"password": "dummy/4711"}, "dummy%2F4711"),
+        ({"password": "dummy'4711"}, "dummy''4711"),
+        ({"password": "dummy\n4711"}, "dummy\\n4711"),
+        ({"password": "dummy-4711-and-more"}, "dummy-4711..."),
+        ({"secrets": {"4711@example.org": 1}}, "4711@example.org"),
+        ({"link": "https://user:dummy-4711@example.org"}, "dummy-4711"),
+        ({"note": "use ghp_dummy4711dummy4711dummy"}, "xghp_dummy4711dummy4711dummy"),
+    ],
+)
+def test_page_masks_a_secret_that_an_error_quotes_from_a_large_argument(shell, store, place, row, quoted):
+    store(message("large", "load", rows=[*build_rows(500), row], shop_id=7))
+    place.run("UPDATE core.dead_letters SET error_message = :text", text=f"rejected {quoted} today")
+    [listed] = shell.json("dead-letters", "list")["dead_letters"]
+    assert listed["error_message"].startswith("rejected ")
+    assert "4711" not in listed["error_message"]
