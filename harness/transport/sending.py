@@ -2,20 +2,27 @@
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import groupby
 from typing import NamedTuple
 
 from harness.brokers.capture import Captured
 from harness.brokers.postgresql import get_send_timeout
 from harness.db.database import call_reconnecting
+from harness.db.direct import DirectSql
 from harness.db.encoding import without_client_escapes
-from harness.jobs.caller import run_steps
+from harness.jobs.caller import execute, run_steps
 from harness.jobs.sending import build_job_entry, build_outbox_entry, insert_job_or_message, prepare_for_transport
 from harness.relay.functions import NotCovered, TransportFunctions
 from harness.runtime import Runtime
-from harness.store.enqueue import Entry
+from harness.store.enqueue import DROP_PARTS, Entry
+from harness.store.fence import Key
 from harness.transaction.notify import hint_now
 from harness.transaction.second_connection import require_connection_to_send
 from harness.transaction.transaction import current_transaction, suspended
+
+#: A body of more bytes is sent in parts. In one statement, it would take thirteen times its size in PostgreSQL.
+LARGE_BODY = 4 * 2**20
+_MAY_CREATE_TEMPORARY = "SELECT has_database_privilege(current_database(), 'TEMPORARY')"
 
 
 class Outgoing(NamedTuple):
@@ -59,11 +66,10 @@ def _commit(harness: Runtime, messages: Sequence[Outgoing], timeout: float | Non
 
 
 def _call_function(harness: Runtime, messages: Sequence[Outgoing], timeout: float | None) -> None:
-    functions = harness.store.get(TransportFunctions)
     idle_timeout = timeout if harness.database.test_connection is None else None
     # With a COMMIT of its own, or a send that has timed out would be stored once the server gets to it.
     with harness.database.begin_directly("send") as sql:
-        new = functions.send(sql, [message.entry for message in messages], idle_timeout)
+        new = _insert(harness, sql, [message.entry for message in messages], idle_timeout)
         # A job whose ID is known goes to the outbox. A worker then decides whether it is a duplicate or a conflict.
         known = []
         for message in messages:
@@ -72,4 +78,33 @@ def _call_function(harness: Runtime, messages: Sequence[Outgoing], timeout: floa
             elif message.is_job:
                 known.append(build_outbox_entry(harness, message.captured))
         if known:
-            functions.send(sql, known, idle_timeout)
+            _insert(harness, sql, known, idle_timeout)
+
+
+def _insert(harness: Runtime, sql: DirectSql, entries: Sequence[Entry], idle_timeout: float | None) -> set[Key]:
+    """Insert rows in the given order, and return the keys of the jobs that were new."""
+    functions = harness.store.get(TransportFunctions)
+    if not (any(map(_is_large, entries)) and sql.first_row(_MAY_CREATE_TEMPORARY, {})[0]):
+        return functions.send(sql, entries, idle_timeout)
+    new = functions.send(sql, [], idle_timeout)  # sets the timeout
+    for is_large, group in groupby(entries, _is_large):
+        if is_large:
+            new.update(entry.key for entry in group if _insert_in_parts(harness, sql, entry))
+        else:
+            new |= functions.send(sql, list(group), idle_timeout)
+    return new
+
+
+def _is_large(entry: Entry) -> bool:
+    return len(entry.arrival.message.body) > LARGE_BODY and entry.arrival.ordering_key is None
+
+
+def _insert_in_parts(harness: Runtime, sql: DirectSql, entry: Entry) -> bool:
+    """Insert a large row, and return whether it was new."""
+    enqueueing = harness.store.enqueueing
+    connection = sql.get_session().connection()
+    for statement in enqueueing.store_parts(entry):
+        execute(harness, connection, statement)
+    added = execute(harness, connection, enqueueing.insert_from_parts(entry))
+    execute(harness, connection, DROP_PARTS)
+    return bool(added)
