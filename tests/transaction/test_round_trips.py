@@ -11,13 +11,13 @@ pytestmark = pytest.mark.slow
 WORK = ("plain_inserts", "inserts", "commits", "plain_reads_first", "reads_first", "plain_enqueues", "uses_savepoints")
 #: For each adapter, the round trips of `WORK`. docs/explanation/performance.md gives the reason for each.
 EXPECTED = {
-    "own-psycopg2": (3, 3, 5, 4, 4, 5, 32),
+    "own-psycopg2": (3, 3, 4, 4, 4, 5, 32),
     "django-psycopg": (3, 3, 3, 4, 4, 5, 32),
     "django-psycopg2": (3, 3, 3, 4, 4, 5, 32),
-    "factory-psycopg2": (3, 3, 4, 4, 5, 5, 23),
-    "sqlmodel-psycopg": (3, 3, 4, 4, 5, 5, 23),
+    "factory-psycopg2": (3, 3, 3, 4, 4, 5, 22),
+    "sqlmodel-psycopg": (3, 3, 3, 4, 4, 5, 22),
     "async-asyncpg": (3, 4, 5, 4, 6, 5, 24),
-    "async-psycopg": (3, 4, 5, 4, 6, 5, 24),
+    "async-psycopg": (3, 4, 4, 4, 5, 5, 23),
     # Without caches, asyncpg prepares each query and closes it again.
     "async-asyncpg-pooled": (5, 8, 9, 8, 12, 9, 46),
 }

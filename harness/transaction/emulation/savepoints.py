@@ -8,6 +8,7 @@ only if it has written. That never matters if the connection ends before another
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from harness.db import first_savepoint
 from harness.db.drivers import TxStatus, get_status, is_asyncpg
 from harness.transaction.emulation.local_settings import SettingsScope
 from harness.transaction.misuse.probes import may_read_locks, read_locks
@@ -62,9 +63,12 @@ class Savepoints:
         self._releases: list[str] = []
         #: The levels of the transaction below the stack.
         self._base = None if isinstance(root, SavepointProxy) else 1
+        self.first = root.first_savepoint or first_savepoint.FirstSavepoint("")
 
     def run(self, *statements: str) -> list[Any]:
         """Send the postponed statements and then `statements`, and return the rows of the last one."""
+        if self.first.is_next:
+            self.first.skip()
         if self._releases and (not statements or is_asyncpg(self._root)):  # which would prepare each RELEASE
             self._run_commands()
         releases, self._releases = self._releases, []
@@ -80,6 +84,7 @@ class Savepoints:
         self.stack = []
         self.provisional = None
         self._releases = []
+        self.first.clear()
 
     def find(self, owner: SavepointOwner, name: str) -> int | None:
         """Return the position of the owner's newest savepoint with this name or alias."""
@@ -87,10 +92,15 @@ class Savepoints:
         return max(found, default=None)
 
     def create(self, owner: SavepointOwner, name: str) -> Savepoint:
-        """Set a savepoint."""
+        """Set a savepoint. If the one that came with the fence serves, it keeps its own name."""
         if self._base is None:
             self._base = read_locks(self.run).levels if may_read_locks(self.run) else 0
-        self._run_commands(f"SAVEPOINT {name}")
+        if self.first.take():
+            if name == owner.savepoint_name:
+                owner.savepoint_name = first_savepoint.NAME
+            name = first_savepoint.NAME
+        else:
+            self._run_commands(f"SAVEPOINT {name}")
         self.stack.append(Savepoint(owner, name))
         return self.stack[-1]
 
@@ -137,7 +147,8 @@ class Savepoints:
         if (provisional := self.provisional) is None or get_status(self._root) != TxStatus.OPEN:
             return
         locks = read_locks(self.run)
-        has_id = locks.levels > (self._base or 0) + self.stack.index(provisional.savepoint)
+        levels_below = (self._base or 0) + int(self.first.is_spare)
+        has_id = locks.levels > levels_below + self.stack.index(provisional.savepoint)
         if has_id:
             provisional.savepoint.owner.note_row_locks()
         # Locking a row assigns a transaction ID too.
