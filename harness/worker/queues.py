@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from typing import Any
 
 import amqp
@@ -48,6 +48,8 @@ SAMPLE_BYTES = 5_000_000
 #: Maximum number of Redis keys among which stray queues are looked for, and the number per round trip.
 MAX_SCANNED = 100_000
 SCAN_PAGE = 2_000
+#: Maximum number of queues whose next message is read to see whether they are strays.
+MAX_OTHER_QUEUES = 100
 
 
 class _ProbeSlots:
@@ -203,23 +205,24 @@ def measure_queues(harness: Runtime, names: Iterable[str], *, with_strays: bool 
 def _find_stray_queues(harness: Runtime, channel: Any, known: set[str]) -> Iterator[str]:
     """Yield the other Redis queues whose next message is a task of this app. Other apps may share the database."""
     own = {name for name in [*harness.app.tasks] if not name.startswith(("celery.", "harness."))}
-    for queue in sorted(_list_bound_queues(channel) - known):
+    others = (queue for queue in _list_bound_queues(harness, channel) if queue not in known)
+    for queue in sorted({*islice(others, MAX_OTHER_QUEUES)}):
         if any(str(_load_message(raw, queue).headers.get("task")) in own for raw in _peek(channel, queue)):
             yield queue
 
 
-def _list_bound_queues(channel: Any) -> set[str]:
-    """Return the queues that senders have declared, which kombu keeps in one Redis key for each exchange."""
+def _list_bound_queues(harness: Runtime, channel: Any) -> Iterator[str]:
+    """Yield the queues that senders have declared, which kombu keeps in one Redis key for each exchange."""
     prefix = channel.global_keyprefix + channel.keyprefix_queue % ""
-    queues = set[str]()
     cursor = 0
     for _ in range(MAX_SCANNED // SCAN_PAGE):
         cursor, keys = channel.client.scan(cursor, match=re.sub(r"\W", r"\\\g<0>", prefix) + "*", count=SCAN_PAGE)
-        for key in keys:
-            queues.update(binding[-1] for binding in channel.get_table(key.decode().removeprefix(prefix)))
+        for exchange in (key.decode().removeprefix(prefix) for key in keys):
+            # Remote control and events carry no tasks, and their clients can leave thousands of bindings behind.
+            if not exchange.endswith(".pidbox") and exchange != harness.app.conf.event_exchange:
+                yield from (binding[-1] for binding in channel.get_table(exchange))
         if not cursor:
-            break
-    return queues
+            return
 
 
 def measure_inbox(harness: Runtime, names: Collection[str]) -> dict[str, QueueDepth]:

@@ -144,6 +144,9 @@ def test_queue_that_nobody_reads_is_a_problem_and_is_searched(shop):
 def test_redis_queue_that_only_its_sender_names_is_a_problem_and_is_searched(redis_url, database, browser, prefix):
     options = {"global_keyprefix": prefix}
     with Celery(broker=redis_url, broker_transport_options=options, set_as_current=False) as sender:
+        with sender.connection_for_write() as connection:
+            stale = [f"gone-{number}" for number in range(1000)]
+            connection.default_channel.client.sadd("_kombu.binding.reply.celery.pidbox", *stale)
         sender.send_task("another_app.task", queue="foreign")
         sender.send_task("mail", kwargs={"order_id": 400}, task_id="lost-mail", queue="typo")
         sender.send_task("charge", kwargs={"order_id": 400}, task_id="lost-charge", queue="urgent", priority=6)
