@@ -41,6 +41,8 @@ _CONFIG_VARIABLE = "HARNESS_TEST_WORKER"
 #: The environment variable that names the folder of a worker's rehearsals, once it has been restarted for them.
 _REHEARSAL_VARIABLE = "HARNESS_TEST_REHEARSAL"
 _LONGEST_WAIT = 0.2
+#: The worker loads the tests' configuration, which often makes tasks eager. A real worker never is.
+_SETTINGS = {"harness_relay_poll": 0.1, "harness_watch": "off", "task_always_eager": False}
 _LAUNCH = "from harness.testing.worker import main; main()"
 
 
@@ -64,7 +66,7 @@ class Worker:
         schema: The app's `harness_schema`.
         concurrency: The number of pool processes.
         longest_wait: The maximum retry delay in seconds. None keeps the policy's delays.
-        settings: Celery settings, as JSON values. The watch process is off unless `harness_watch` is set.
+        settings: Celery settings, as JSON values. `harness_watch` and `task_always_eager` are off unless set here.
         options: Extra command-line arguments.
         environment: Extra environment variables.
         start_timeout: The maximum time for each start, in seconds.
@@ -107,7 +109,7 @@ class Worker:
                 {
                     "ready": str(self.ready),
                     "path": [entry or os.getcwd() for entry in sys.path],
-                    "settings": {"harness_relay_poll": 0.1, "harness_watch": "off"} | dict(settings or {}),
+                    "settings": _SETTINGS | dict(settings or {}),
                     "longest_wait": longest_wait,
                     "django_databases": _django_database_names(),
                 }

@@ -139,6 +139,27 @@ def test_plugin_starts_no_broker_for_an_app_without_one(tmp_path: Path, database
     assert run_sql(database, "SELECT n FROM bought") == [(2,)]
 
 
+EAGER_IN_TESTS = """\
+import shop
+
+
+def test_worker(harness_worker, monkeypatch):
+    monkeypatch.setitem(shop.app.conf, "task_always_eager", False)
+    harness_worker.wait(shop.buy.delay(3).id, "done")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_worker_starts_although_the_configuration_is_eager(tmp_path: Path, database: str) -> None:
+    run_sql(database, "CREATE TABLE bought (n int)")
+    (tmp_path / "shop.py").write_text(f"{SHOP}app.conf.update(broker_url='harness://', task_always_eager=True)\n")
+    (tmp_path / "test_shop.py").write_text(EAGER_IN_TESTS)
+    (tmp_path / "pytest.ini").write_text(f"{INI}harness_app = shop:app\n")
+    assert "1 passed" in (out := run(tmp_path, HARNESS_DATABASE_URL=database)), out
+    assert run_sql(database, "SELECT n FROM bought") == [(3,)]
+
+
 SLOW_START = """\
 import pytest
 
