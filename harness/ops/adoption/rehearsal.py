@@ -14,13 +14,14 @@ _OWN_NAMES = ("prepare", "observe", "harness_worker")
 _COUNT_CALLS = "        # Any calls to other services are real. Point them at a mock server, and count them too."
 
 
-def build_rehearsal(name: str, task: Any, observed: Profile) -> list[str]:
+def build_rehearsal(name: str, task: Any, observed: Profile, *, is_periodic: bool) -> list[str]:
     """Return the lines of a test module. Its author fills in each `...`.
 
     Args:
         name: The task's name.
         task: None if this process has not imported it.
         observed: What its runs have done.
+        is_periodic: Whether a beat entry sends it. A test's worker would not see an entry that a scheduler has stored.
     """
     tables = {write.partition(" ")[2] for write in observed.writes if not write.endswith(".once_fences")} - {""}
     where = f"in {', '.join(sorted(tables))}" if tables else "behind"
@@ -32,6 +33,7 @@ def build_rehearsal(name: str, task: Any, observed: Profile) -> list[str]:
         names, passed = ["arguments"], ["*arguments"]
     imported, reference = _build_import(name, task, names)
     title = re.sub(r"\W", "_", name.rpartition(".")[2])
+    overlap = ", overlap=True" if is_periodic else ""
     return [
         imported,
         "",
@@ -46,7 +48,7 @@ def build_rehearsal(name: str, task: Any, observed: Profile) -> list[str]:
         *([_COUNT_CALLS] if calls_out(observed) or not observed.runs else []),
         "        return ...",
         "",
-        "    harness_worker.rehearse(prepare, observe)",
+        f"    harness_worker.rehearse(prepare, observe{overlap})",
     ]
 
 

@@ -63,7 +63,7 @@ def build_report(
         lost_runs=lost_runs,
         is_periodic=is_periodic,
         step=choose_step(name, observed, is_periodic=is_periodic, django_alias=django_alias),
-        rehearsal=build_rehearsal(name, task, observed or Profile()),
+        rehearsal=build_rehearsal(name, task, observed or Profile(), is_periodic=is_periodic),
     )
 
 

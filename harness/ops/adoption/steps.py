@@ -31,9 +31,10 @@ class Suggestion:
 _ONE_TRANSACTION = (
     "Replace the task's decorator, and keep its options other than acks_late. Its writes and sends then commit "
     "together, exactly once. Nothing is visible until it ends. A failure undoes every write, even a saved status, and "
-    "is retried. So check that no other branch calls out, and that no `except` hides an error."
+    "is retried. So check that no other branch calls out, and that no `except` hides an error. Check its type hints "
+    "too, because a job rejects arguments that do not fit them."
 )
-WAIT = Suggestion("wait", "Let it run, or rehearse it as it is.", "A task that was not observed may do anything.")
+WAIT = Suggestion("wait", "Let it run, or rehearse it as it is.", "A task that was not seen to succeed may do anything.")
 ASK = Suggestion(
     "ask",
     "Decide whether a repeat of its calls does harm.",
@@ -80,7 +81,8 @@ def choose_step(task: str, observed: Profile | None, *, is_periodic: bool, djang
     if calls_out(observed):
         return ASK
     if not observed.commits:
-        return KEEP
+        has_succeeded = observed.runs > observed.failures + observed.logged_errors
+        return KEEP if has_succeeded else WAIT  # an error may have come before its first write or call
     if obstacles := _list_obstacles(observed, django_alias or "default"):
         return replace(REVIEW, action=f"{REVIEW.action} {', '.join(obstacles)}.")
     step = _choose_form(observed)

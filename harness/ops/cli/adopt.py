@@ -10,6 +10,7 @@ from harness.core.text import with_app
 from harness.features.tracking.selection import tracked_tasks
 from harness.ops.adoption.profile import Profile
 from harness.ops.adoption.report import TaskReport, build_report, rank
+from harness.ops.adoption.steps import KEEP, WAIT
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     INDENT,
@@ -74,7 +75,7 @@ def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
             {
                 "tasks": [asdict(report) | {"repeats": report.repeats} for report in reports],
                 "ranked": [report.task for report in rank(reports)],
-                "unobserved": [report.task for report in reports if report.observed is None],
+                "unobserved": [report.task for report in reports if report.step is WAIT],
                 "swallowing": swallowing,
                 "notes": notes,
                 "blind_spots": _BLIND_SPOTS,
@@ -146,9 +147,8 @@ def _print(reports: list[TaskReport], shown: list[TaskReport], notes: list[str])
         write_line(f"{number:>2}. {report.task}")
         write_line(f"{INDENT}{'; '.join(_summarize(report))}")
         write_line(f"{INDENT}next ({report.step.name}): {report.step.action}")
-    rest = [report for report in reports if report not in ranked]
-    _print_names("Not seen to write or call out, so leave them tracked:", [it for it in rest if it.observed])
-    _print_names("Not seen to finish a run, so let them run or rehearse them:", [it for it in rest if not it.observed])
+    _print_names("Not seen to write or call out, so leave them tracked:", [it for it in reports if it.step is KEEP])
+    _print_names("Not seen to succeed, so let them run or rehearse them:", [it for it in reports if it.step is WAIT])
     for report in shown:
         _print_report(report)
     for step in {report.step.name: report.step for report in ranked + shown}.values():

@@ -190,6 +190,15 @@ def test_tasks_without_a_finished_run_are_listed_separately(shop):
     assert "Point them at a mock server" in shop.adopt("shop.yearly")
 
 
+@pytest.mark.parametrize("errors", [{"failures": 2}, {"failures": 1, "logged_errors": 1}])
+def test_task_that_never_got_past_an_error_is_not_left_tracked(shop, errors):
+    shop.define("shop.broken", errors | {"runs": 2})
+    shop.define("shop.flaky", errors | {"runs": 3})
+    assert json.loads(shop.adopt("--json"))["unobserved"] == ["shop.broken"]
+    assert "leave them tracked:\n    shop.flaky\n\n" in shop.adopt()
+    assert "rehearse them:\n    shop.broken\n" in shop.adopt()
+
+
 def seen(*kinds):
     return {"effects": {kind: ["shop.py:1"] for kind in kinds}}
 
@@ -261,6 +270,14 @@ def test_periodic_task_that_calls_out_gets_no_decorator(shop):
     shop.app.conf.beat_schedule = {"nightly": {"task": "shop.renew", "schedule": 86400}}
     assert shop.read("shop.renew")["step"]["decorator"] is None
     assert "in the beat schedule" in shop.adopt("shop.renew")
+
+
+def test_rehearsal_of_a_task_in_a_stored_schedule_asks_for_the_overlap(shop, monkeypatch):
+    monkeypatch.setattr(adopt, "read_stored", lambda app: {"hourly": SimpleNamespace(task="shop.sweep")})
+    shop.define("shop.sweep", DJANGO)
+    shop.define("shop.credit", DJANGO)
+    assert shop.read("shop.sweep")["rehearsal"][-1].endswith("rehearse(prepare, observe, overlap=True)")
+    assert shop.read("shop.credit")["rehearsal"][-1].endswith("rehearse(prepare, observe)")
 
 
 def test_unreadable_schedule_is_reported(shop, monkeypatch):
