@@ -34,7 +34,9 @@ _ONE_TRANSACTION = (
     "is retried. So check that no other branch calls out, and that no `except` hides an error. Check its type hints "
     "too, because a job rejects arguments that do not fit them."
 )
-WAIT = Suggestion("wait", "Let it run, or rehearse it as it is.", "A task that was not seen to succeed may do anything.")
+WAIT = Suggestion(
+    "wait", "Let it run, or rehearse it as it is.", "A task that was not seen to succeed may do anything."
+)
 ASK = Suggestion(
     "ask",
     "Decide whether a repeat of its calls does harm.",

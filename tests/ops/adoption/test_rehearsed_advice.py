@@ -62,7 +62,7 @@ def follow(source, task, report):
 
 
 def fill_in_rehearsal(report):
-    printed = re.search(r"(?ms)^    rehearse  (.*?observe\)\n)", report)[1]
+    printed = re.search(r"(?ms)^    rehearse  (.*?harness_worker\.rehearse.*?\n)", report)[1]
     test = re.sub(r"(?m)^ {14}", "", printed).replace("return ...", "return read_account(account)")
     return test.replace("account = ...", "account = open_account()").replace("cents = ...", "cents = 500")
 
