@@ -20,6 +20,7 @@ from harness.testing.rehearsal.journal import Aborted, CallbackAdded, Called, Ca
 from harness.testing.rehearsal.places import find_lines
 from harness.testing.rehearsal.plans import FaultPlan, Flag
 from harness.testing.rehearsal.steps import FaultKind, HandlerStep, SourceLine, StepPlace, StepPosition
+from harness.transaction.misuse.bookkeeping import find_target, is_bookkeeping
 from harness.transaction.transaction import CURRENT
 
 #: The first words of PostgreSQL's command tags for statements that are not worth a fault, and for those that read.
@@ -123,9 +124,12 @@ class RehearsedCall:
         if (verb := statement.get_tag().partition(" ")[0]) not in _SAVEPOINT_TAGS:
             writes = verb not in _READING_TAGS
             commits = (writes or verb == "COMMIT") and statement.has_ended_transaction()
-            is_internal = self._internal_tables.search(statement.sql) is not None
+            is_internal = writes and self._is_internal(statement.sql)
             self._leave(HandlerStep(position, writes, commits, is_internal=is_internal))
         return result
+
+    def _is_internal(self, sql: str) -> bool:
+        return self._internal_tables.search(sql) is not None or is_bookkeeping(find_target(sql))
 
     def before_commit(self) -> Callable[[], None]:
         """Note that the harness is about to commit. Return a function to call once it has succeeded."""

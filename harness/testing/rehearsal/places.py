@@ -4,7 +4,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
-from functools import partial
+from functools import cache, partial
 from types import FrameType
 from typing import Any
 
@@ -19,12 +19,22 @@ _HANDOVERS = (
 )
 #: The lines that have awaited one of those.
 _AWAITING: ContextVar[tuple[SourceLine, ...]] = ContextVar("harness_rehearsal_awaiting", default=())
+#: Every statement asks this for each of its callers. The answer is final once the worker has imported its jobs.
+_is_application_file = cache(is_application_file)
 
 
 def find_lines(package: str) -> tuple[SourceLine, ...]:
     """Return the application's callers, innermost first. Its top-level `package` may be installed like a library."""
-    own = (frame for frame in _walk() if is_application_file(frame.f_code.co_filename, package))
-    return (*(SourceLine(frame.f_code.co_filename, frame.f_lineno) for frame in own), *_AWAITING.get())
+    lines: list[SourceLine] = []
+    awaiting = _AWAITING.get()
+    for frame in _walk():
+        # The coroutine lies between this call and a caller of `async_to_sync`.
+        if awaiting and frame.f_globals.get("__name__") == "asgiref.sync":
+            lines += awaiting
+            awaiting = ()
+        elif _is_application_file(frame.f_code.co_filename, package):
+            lines.append(SourceLine(frame.f_code.co_filename, frame.f_lineno))
+    return (*lines, *awaiting)
 
 
 def find_definition(function: Callable[..., Any], package: str) -> tuple[SourceLine, ...]:

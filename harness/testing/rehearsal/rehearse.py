@@ -186,7 +186,8 @@ class Rehearser:
         before = run.observe()
         began = time.monotonic()
         run.perform()
-        self._overlap = max(_LEAST_OVERLAP, _OVERLAP_FACTOR * (time.monotonic() - began))
+        # The slower run counts, because the first was on a cold process, as a second job will be.
+        self._overlap = max(self._overlap, _OVERLAP_FACTOR * (time.monotonic() - began))
         if run.end is not End.done:
             fix = "Pass a larger seconds= if it is slow" if run.end is End.stuck else "prepare() must commit its data"
             raise RehearsalError(f"Without any fault, {self._task} {run.ending}. It has to succeed. {fix}.")

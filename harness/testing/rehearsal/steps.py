@@ -45,7 +45,7 @@ class HandlerStep(NamedTuple):
     Attributes:
         commits: Whether it is a commit, or a write in autocommit mode.
         can_fail: False for the commits that the harness makes, whose errors are not the handler's to deal with.
-        is_internal: Whether the statement is on one of the harness's tables, as for `.delay()` or `once()`.
+        is_internal: Whether it writes to the harness's tables, as `.delay()` does, or to a result backend or a cache.
     """
 
     position: StepPosition

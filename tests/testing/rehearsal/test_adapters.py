@@ -11,7 +11,7 @@ def test_django_is_rehearsed(tmp_path, database, redis_url, driver, broker):
     output = run_checks(
         tmp_path, database, redis_url, *selection, app="django_shop.celery", driver=driver, broker=broker
     )
-    assert "7 passed" in output
+    assert "8 passed" in output
 
 
 @pytest.mark.parametrize(("driver", "broker"), [("asyncpg", None), ("psycopg", "harness://")], ids=["redis", "own"])

@@ -56,6 +56,12 @@ def test_async_statements_have_their_lines(worker):
     assert [fault.rpartition(":")[0] for fault in faults] == ["an error in the statement at tasks.py"] * 2
 
 
+def test_statement_under_async_to_sync_has_the_line_of_its_await(worker):
+    fault = f"an error in the statement at tasks.py:{tasks.credit_async.__code__.co_firstlineno + 1}"
+    [trial] = worker.rehearse(prepare(tasks.runs_a_coroutine), get_balance, only=fault)
+    assert trial.value == 500
+
+
 def test_guarded_job_survives(worker):
     assert len(list_faults(worker.rehearse(prepare(tasks.guarded), get_balance), "kill_after_commit")) == 1
 

@@ -67,7 +67,7 @@ def test_overlap_is_off(worker, task, overlap):
 
 def test_lasting_error_hits_the_write_before_a_send(worker):
     fault = f"a lasting error in the statement at {get_line(shop.credit, 1)}"
-    for task in (shop.gives_up_and_sends, shop.gives_up_after_a_retry):
+    for task in (shop.gives_up_and_sends, shop.gives_up_and_reports, shop.gives_up_after_a_retry):
         [trial] = rehearse_faulty(worker, task, only=fault)
         assert trial.value == 0
         assert trial.remedy.startswith("The handler caught the error")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import billiard
 from celery import Celery, Task
+from celery.backends.database import DatabaseBackend
 from redis import Redis
 from sqlalchemy import ForeignKey, create_engine, event, make_url, select, text, update
 from sqlalchemy.exc import DBAPIError, OperationalError
@@ -473,6 +474,13 @@ def gives_up_and_sends(session: Session, account: int, cents: int) -> None:
             credit(session, account, cents)
             break
     delete_upload.delay(account)
+
+
+@harness.job
+def gives_up_and_reports(session: Session, job: Job, account: int, cents: int) -> None:
+    gives_up_and_sends.run(session, account, cents)
+    results = DatabaseBackend(app=app, url=engine.url.render_as_string(hide_password=False))
+    results.store_result(job.id, None, "PROGRESS")
 
 
 @harness.job(atomic=False)

@@ -1,5 +1,6 @@
 import contextlib
 
+from asgiref.sync import async_to_sync
 from django.contrib.contenttypes.models import ContentType
 from django.db import DatabaseError, transaction
 from django.db.models import F
@@ -36,6 +37,15 @@ async def charge_async(account: int, cents: int) -> None:
     row = await Account.objects.aget(pk=account)
     row.balance += cents
     await row.asave()
+
+
+async def credit_async(account, cents):
+    await Account.objects.filter(pk=account).aupdate(balance=F("balance") + cents)
+
+
+@harness.job
+def runs_a_coroutine(account: int, cents: int) -> None:
+    async_to_sync(credit_async)(account, cents)
 
 
 @harness.job(atomic=False)
