@@ -1,7 +1,7 @@
 """Tell the test which jobs and tasks its worker has yet to finish, from the journal and the inbox."""
 
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -108,6 +108,11 @@ class WorkerBacklog:
 
     def get_history(self, job_id: str) -> History:
         return self._histories[job_id]
+
+    def count_sent(self) -> Counter[str]:
+        """Return the number of IDs that were sent for each task."""
+        messages = (history.select(Published) or history.select(Fetched) for history in self._histories.values())
+        return Counter(events[0].task for events in messages if events)
 
     def list_unfinished(self, horizon: float) -> list[Unfinished]:
         """Return what has not ended. Work that is due in more than `horizon` seconds has an excuse."""

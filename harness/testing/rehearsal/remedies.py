@@ -88,7 +88,7 @@ def suggest(kind: FaultKind, run: RehearsedRun, undisturbed: RehearsedRun) -> st
 
 
 def _explain_rerun(run: RehearsedRun, reruns: Sequence[JobEvent], undisturbed: RehearsedRun) -> str:
-    """Compare the writes of a job that ran more than once with those of an undisturbed run."""
+    """Compare the writes and sends of a job that ran more than once with those of an undisturbed run."""
     has_checkpoints = run.form is TaskForm.one_transaction
     usual = Counter(
         step.position.place for step in _list_steps(undisturbed.history.events) if step.is_application_write
@@ -98,13 +98,15 @@ def _explain_rerun(run: RehearsedRun, reruns: Sequence[JobEvent], undisturbed: R
         return (_REPEATED_CHECKPOINT if has_checkpoints else _REPEATED_COMMIT).format(write=_describe(repeated[0]))
     earlier = _list_committed(run.history.events[: -len(reruns)])
     reached = Counter(step.position.place for step in [*earlier, *_list_steps(reruns)] if step.writes)
-    if not (skipped := [place for place in usual if reached[place] < usual[place]]):
-        if (callbacks := _describe_callbacks(run.history.events)) and not _describe_callbacks(reruns):
-            return _CALLBACK_NOT_REPEATED.format(callbacks=callbacks)
+    skipped = [_describe(place) for place in usual if reached[place] < usual[place]]
+    if not skipped and (callbacks := _describe_callbacks(run.history.events)) and not _describe_callbacks(reruns):
+        return _CALLBACK_NOT_REPEATED.format(callbacks=callbacks)
+    skipped += [f"send {task}" for task in undisturbed.sent - run.sent]
+    if not skipped:
         return _REPEATED_EFFECT
     if not _has_committed(run.history.events[: -len(reruns)]):
-        return _SKIPPED_WITHOUT_COMMIT.format(write=_describe(skipped[0]))
-    return (_SKIPPED_AFTER_CHECKPOINT if has_checkpoints else _SKIPPED_AFTER_COMMIT).format(write=_describe(skipped[0]))
+        return _SKIPPED_WITHOUT_COMMIT.format(write=skipped[0])
+    return (_SKIPPED_AFTER_CHECKPOINT if has_checkpoints else _SKIPPED_AFTER_COMMIT).format(write=skipped[0])
 
 
 def _list_steps(events: Iterable[JobEvent]) -> list[HandlerStep]:

@@ -2,6 +2,7 @@
 
 import os
 import signal
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -84,6 +85,7 @@ class RehearsedRun:
         ending: The same in words.
         value: The result of `observe` in that state.
         postponed: The work that the job has sent, and that had not ended by then.
+        sent: The number of IDs that were sent for each task, including its own.
         second: The second job of the same signature, if one was sent.
     """
 
@@ -92,6 +94,7 @@ class RehearsedRun:
     value: Any
     value_before_replay: Any
     postponed: list[Unfinished]
+    sent: Counter[str]
 
     def __init__(self, stage: Stage, signature: Any, observe: Callable[..., Any], fault: PlannedFault | None) -> None:
         self._stage = stage
@@ -271,6 +274,7 @@ class RehearsedRun:
         if self._kind not in (FaultKind.duplicate_after, *_NEED_TWO_PROCESSES):
             self.has_fired = bool(self.history.count(Fired))
         self._has_after_commit_letter = self._find_open_letter(AFTER_COMMIT) is not None
+        self.sent = self._stage.backlog.count_sent()
         self.ending = self._describe_ending()
         if self.second is not None and self.second.end is not End.done:
             self.ending += f". The second job {self.second._describe_ending()}"

@@ -4,4 +4,4 @@ from tests.testing.rehearsal.projects import run_checks
 
 
 def test_overlaps_and_outages_are_found(tmp_path, database, redis_url):
-    assert "14 passed" in run_checks(tmp_path, database, redis_url, "check_overlap.py")
+    assert "15 passed" in run_checks(tmp_path, database, redis_url, "check_overlap.py")

@@ -94,6 +94,13 @@ def test_repeated_call_blames_neither_a_commit_nor_a_send(worker, task):
     assert "delay" not in trial.remedy
 
 
+def test_remedy_names_a_send_that_the_next_run_has_skipped(worker):
+    task = shop.tracked_sends_after_its_commit
+    [trial] = rehearse_faulty(worker, task, only=f"killed after the commit at {get_line(task, 5)}")
+    assert trial.value == 0
+    assert "the next run did not get to send shop.increments." in trial.remedy
+
+
 def test_remedy_names_the_line_of_a_lost_callback(worker):
     trial = rehearse_calls(worker, shop.calls_after_its_commit, "killed after the job's commit")
     assert f"the callback at {get_line(shop.calls_after_its_commit, 2)} was lost" in trial.remedy

@@ -403,6 +403,15 @@ def tracked_with_once(account, cents):
             credit(session, account, cents)
 
 
+@app.task
+def tracked_sends_after_its_commit(account, cents):
+    with SessionLocal() as session:
+        if get_status(session, account) == "pending":
+            set_status(session, account, "done")
+            session.commit()
+            increments.delay(account, cents)
+
+
 class CommitsAfterwards(Task):
     def __call__(self, *args, **kwargs):
         with SessionLocal.begin() as self.session:
