@@ -8,6 +8,7 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
+from dataclasses import is_dataclass
 from datetime import date, time
 from decimal import Decimal
 from enum import Enum
@@ -279,6 +280,8 @@ def is_unchanged(sent: Any, received: Any) -> bool:
 
 def _has_same_fields(sent: Any, received: Any) -> bool:
     """Compare every field and private attribute inside two values that `_is_same` has accepted."""
+    if is_dataclass(received) and _has_new_attribute(sent, received):
+        return False
     parts, others = _get_state(sent), _get_state(received)
     if parts or others:
         return parts.keys() == others.keys() and all(_has_same_fields(parts[key], others[key]) for key in parts)
@@ -286,6 +289,14 @@ def _has_same_fields(sent: Any, received: Any) -> bool:
     has_value = isinstance(sent, Enum) or any("__eq__" in vars(base) for base in type(sent).__mro__[:-1])
     is_local = type(received) is type(sent) and not has_value
     return is_local or _is_same(sent, received) or (sent == received) is True
+
+
+def _has_new_attribute(sent: Any, received: Any) -> bool:
+    """Return whether `__post_init__` has given an attribute that is no field another plain value, such as a new ID."""
+    attributes = getattr(received, "__dict__", {})
+    names = attributes.keys() - received.__dataclass_fields__.keys()
+    plain = (name for name in names if isinstance(attributes[name], (str, int, float, *_KOMBU_TYPES)))
+    return any(not _is_same(getattr(sent, name, None), attributes[name]) for name in plain)
 
 
 def _get_state(value: Any) -> dict[str, Any]:

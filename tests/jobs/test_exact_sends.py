@@ -30,6 +30,16 @@ class Event:
     id: UUID = field(default_factory=uuid4, compare=False)
 
 
+@dataclass
+class Refund:
+    cents: int
+    is_random: bool
+
+    def __post_init__(self):
+        self.key = uuid4() if self.is_random else f"refund-{self.cents}"
+        self.itself = self
+
+
 class EqualById(BaseModel):
     id: int
     token: SecretStr
@@ -91,6 +101,10 @@ def define(shop):
     @job(name="record", shared=False)
     def record(session: Session, job: Job, event: Event, client: Client) -> None:
         note(session, job.id, f"{event.id} {client._tenant}")
+
+    @job(name="pay_back", shared=False)
+    def pay_back(session: Session, job: Job, refund: Refund) -> None:
+        note(session, job.id, refund.key)
 
     @job(name="sign_up", shared=False)
     def sign_up(session: Session, job: Job, signup: Signup, day: date | None = None) -> None:
@@ -199,6 +213,13 @@ def test_private_attribute_that_was_set_is_not_dropped(shop):
     client._tenant = "acme"
     with pytest.raises(EncodeError, match="private attributes"):
         shop.record.delay(Event("paid"), client)
+
+
+def test_attribute_from_post_init_arrives_unchanged_or_is_rejected(shop):
+    with pytest.raises(EncodeError, match="__post_init__"):
+        shop.pay_back.delay(Refund(5, is_random=True))
+    job_id = shop.pay_back.apply_async([Refund(5, is_random=False)], ignore_result=True).id
+    assert until(lambda: shop.notes(job_id), 60) == ["refund-5"]
 
 
 def test_field_that_equality_ignores_and_untouched_private_attributes_arrive(shop):
