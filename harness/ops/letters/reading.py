@@ -98,6 +98,7 @@ class DeadLetterReader(Collaborator):
                 counted, rest = (found, resume) if is_first else self._next_window(session, scope, which, None, None)
                 total = max(len(counted), len(found))
                 truncated = rest is not None or resume is not None
+            truncated = truncated or any(each.unsearched for each in search.arguments)
             self._audit_search(session, scope, search, found if is_first and found else None)
             shown = found[:limit] if after is None else found[-limit:]
             if payload:
