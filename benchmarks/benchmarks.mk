@@ -24,5 +24,6 @@ bench.stalls = $(RUN) benchmarks.stalls $(PUBLISH) ## Measure jobs behind many t
 bench.steady = $(RUN) benchmarks.steady $(PUBLISH) ## Measure the CPU time and statements of a job at ten a second (6 min) [ARGS="--revision HEAD~1"]
 bench.throughput = $(RUN) benchmarks $(PUBLISH) ## Compare jobs with plain Celery in each profile (45 min) [ARGS="--profile bare"]
 bench.waiting = $(RUN) benchmarks.waiting $(PUBLISH) ## Measure the throughput and connections of jobs that wait for a slow service (4 min)
+bench.width = $(RUN) benchmarks.width $(PUBLISH) ## Time the features through every interface, at two sizes (15 min) [ARGS="--only cli"]
 
 bench-all bench-peers bench-no-broker bench-steady bench-waiting: $(READY_FOR_PEERS)

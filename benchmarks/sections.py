@@ -88,6 +88,11 @@ SECTIONS = {
         "Observation",
         "Workers observe tracked tasks for `harness adopt`. These tasks never wait, which is the worst case.",
     ),
+    "width": Section(
+        "benchmarks.width",
+        "Features and interfaces",
+        "Each row is timed at a usual size and at ten times that. A time above 1 is slower than plain Celery.",
+    ),
 }
 
 _PROFILES = (

@@ -1,0 +1,1 @@
+"""Time the features through every interface, at a usual size and at ten times that."""
