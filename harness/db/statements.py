@@ -35,6 +35,9 @@ class Traits(NamedTuple):
     only_checks_constraints: bool
     #: It may change a setting, release an advisory lock or declare an ON COMMIT action, so it matters when it commits.
     depends_on_commit: bool
+    calls_function: bool
+    #: It may set, release or return to a savepoint.
+    may_use_savepoint: bool
 
     @property
     def takes_advisory_lock(self) -> bool:
@@ -62,10 +65,6 @@ class Traits(NamedTuple):
     def only_sets(self) -> bool:
         """Whether every statement is a SET, or a SELECT of `set_config()`."""
         return all(_ONLY_SETS.match(statement) for statement in self.code.split(";") if statement.strip())
-
-    @property
-    def calls_function(self) -> bool:
-        return bool(_CALL.search(self.code))
 
 
 _FLAGS = re.IGNORECASE | re.DOTALL
@@ -126,7 +125,9 @@ def _inspect(sql: str) -> Traits:
     releases_lock = "pg_advisory_unlock" in code
     checks = "immediate" in code and _ONLY_SETS_CONSTRAINTS.fullmatch(code)
     depends = sets_local or effect is Effect.changes_session or releases_lock or "commit" in code
-    return Traits(effect, code, *map(bool, (*found, sets_local, releases_lock, checks, depends)))
+    uses_savepoint = "savepoint" in code or "release" in code or "rollback" in code
+    flags = (*found, sets_local, releases_lock, checks, depends, _CALL.search(code), uses_savepoint)
+    return Traits(effect, code, *map(bool, flags))
 
 
 _inspect_cached = lru_cache(maxsize=1024)(_inspect)

@@ -90,7 +90,8 @@ class Changes:
 
     def restart(self) -> None:
         """Forget the writes, because the handler begins or continues after a commit."""
-        self.roll_back(0)
+        if self.count:
+            self.roll_back(0)
         self.has_deferred_commit = False
         self.forget_errors()
 

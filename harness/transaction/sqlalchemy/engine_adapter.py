@@ -41,7 +41,9 @@ class EngineTransaction(JobTransaction):
 
     def _has_commit_listeners(self) -> bool:
         dispatch: Any = self.session.dispatch
-        return not (self.options.shared or all(map(is_ours, dispatch.after_commit)))  # which defers them
+        if self.options.shared or not dispatch.after_commit:  # a shared transaction defers them
+            return False
+        return not all(map(is_ours, dispatch.after_commit))
 
     def resume(self, *, read_only: bool = False) -> None:
         super().resume(read_only=read_only)
