@@ -48,13 +48,14 @@ def test_row_is_the_same_as_without_parts(servers, tmp_path, monkeypatch, driver
         def job(text: str): ...
 
         rows = []
-        for limit in 10 * MIB, 1000:
+        monkeypatch.setattr("harness.store.enqueue._PART_BYTES", 1000)  # so that psycopg 3 prepares their INSERT
+        for limit in MIB, 1000, 1000:
             monkeypatch.setattr(sending, "LARGE_BODY", limit)
-            job.apply_async([build_text(3 * MIB)], task_id="one", eta="2100-01-01T00:00:00+00:00")
+            job.apply_async([build_text(20_000)], task_id="one", eta="2100-01-01T00:00:00+00:00")
             columns = "service, consumer, task, job_id, body, content_type, content_encoding, queue, digest, priority"
             [row] = site.state.sql(f"DELETE FROM core.inbox RETURNING {columns}, available_at, generation")
             rows.append(row)
-        assert rows[0] == rows[1]
+        assert rows[0] == rows[1] == rows[2]
 
 
 def test_large_and_small_messages_keep_their_order(site, keep, small_parts):
