@@ -111,8 +111,9 @@ class WorkerBacklog:
 
     def count_sent(self) -> Counter[str]:
         """Return the number of IDs that were sent for each task."""
-        messages = (history.select(Published) or history.select(Fetched) for history in self._histories.values())
-        return Counter(events[0].task for events in messages if events)
+        events = (event for history in self._histories.values() for event in history.events)
+        tasks = {event.id: event.task for event in events if isinstance(event, Published | Fetched)}
+        return Counter(tasks.values())
 
     def list_unfinished(self, horizon: float) -> list[Unfinished]:
         """Return what has not ended. Work that is due in more than `horizon` seconds has an excuse."""
