@@ -87,7 +87,7 @@ REFUSED = (
     Refused(("catches_integrity_error", "rolls_back_duplicate"), "wrap the statement in"),
     Refused(("creates_engine", "uses_session_from_before_start"), "Use the connection given as Harness"),
     Refused(
-        ("leaves_commit_to_on_success", "has_errors_swallowed_by_decorator", "has_errors_undone_by_decorator"),
+        ("leaves_commit_to_on_success", "has_errors_undone_by_decorator"),
         "call commit() to keep them or rollback() to drop them",
         modes=("sessions",),
     ),
@@ -106,13 +106,6 @@ DOCUMENTED = (
         AFTER_SUCCESS,
         CELERY,
         "A duplicate passes them that result, decoded from JSON.",
-    ),
-    Documented(
-        ("keeps_status_and_ignores_result", "returns_dataclass_to_hook"),
-        ("status",),
-        AFTER_SUCCESS,
-        CELERY,
-        "A duplicate whose result is not stored calls no hook",
     ),
     Documented(
         ("keeps_status_in_receivers_for_all_tasks",),
@@ -136,7 +129,7 @@ DOCUMENTED = (
         "A message of a dead job ends with `task_postrun` in the state `IGNORED`, and calls no hook.",
     ),
     Documented(
-        ("fails_in_before_start", "is_skipped_by_before_start"),
+        ("is_skipped_by_before_start",),
         ASPECTS,
         tuple(STAGES),
         CELERY,
