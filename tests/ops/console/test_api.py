@@ -23,9 +23,9 @@ VIEW, PAYLOAD, PLATFORM = Permission.view, Permission.view_payload, Permission.p
 
 def test_search_that_cannot_name_an_argument_says_that_there_may_be_more(console: Console, place: Place) -> None:
     client = console.client(VIEW, PAYLOAD)
-    place.dead("order-1")
+    place.dead("order-1", tenant="A")
     assert "x-truncated" not in client.get(f"{API}/dead-letters?argument=account:7").headers
-    place.dead("order-2", task="renamed", message=message("order-2", "renamed", [7]))
+    place.dead("order-2", task="renamed", tenant="A", message=message("order-2", "renamed", [7]))
     place.run("""UPDATE core.dead_letters SET payload = '{"args": [7], "kwargs": {}}' WHERE task = 'renamed'""")
     assert client.get(f"{API}/dead-letters?argument=account:7").headers["x-truncated"] == "true"
 
