@@ -7,9 +7,9 @@ reading the clock four times.
 import pickle
 import time
 
-from harness.core.outcome import Times
-from harness.worker.child import Reply
-from harness.worker.counters import WorkerCounts
+from harness.outcomes.outcome import Times
+from harness.worker.pool.child import Reply
+from harness.worker.reporting.counters import WorkerCounts
 
 #: The jobs that a busy worker runs between two publications, and the number of task types.
 BATCH, KINDS = 1000, 10

@@ -80,7 +80,7 @@ class Demo:
     def replay(self) -> None:
         """Open the missing account and replay its dead letters."""
         from examples.github_ledger.ledger import open_account
-        from harness.ops.letters.replay import replay
+        from harness.maintenance.replay import replay
 
         with self.harness.database.begin() as session:
             open_account(session, LATE)

@@ -106,7 +106,7 @@ class Demo:
 
     def unblock(self) -> None:
         """Follow the missing repository and replay the dead letter that blocks it."""
-        from harness.ops.letters.replay import replay
+        from harness.maintenance.replay import replay
 
         late = len(expected(self.deliveries)[LATE])
         self.wait(lambda: self.count_noted() == len(self.deliveries) - late and self.dead_letters(), "the others")

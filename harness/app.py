@@ -27,10 +27,10 @@ from harness.worker import install as worker
 if TYPE_CHECKING:
     from kombu import Exchange, Queue
 
+    from harness.arguments.attached import Attached
     from harness.brokers.capture import Sink
-    from harness.core.attached import Attached
     from harness.core.job_ids import JobId
-    from harness.core.policy import Policy
+    from harness.failures.policy import Policy
     from harness.features.limits.values import Limit
     from harness.features.sources.incoming import Incoming, Received
     from harness.features.sources.subscription import Origin, Reader, Source
@@ -121,9 +121,9 @@ class Harness(Controls):
         return bool(self.overrides.get("track", key and self.app.conf[key]))
 
     def _find_sink(self) -> Sink | None:
-        if "harness.jobs.sending" not in sys.modules:  # so neither a job nor a `sending()` block is running
+        if "harness.jobs.send.sending" not in sys.modules:  # so neither a job nor a `sending()` block is running
             return None
-        from harness.jobs.sending import current_sink
+        from harness.jobs.send.sending import current_sink
 
         return current_sink(self)
 
@@ -392,7 +392,7 @@ class Harness(Controls):
             ConflictingJob: `job_id` was already used with different arguments.
             UsageError: The session, the job or an option is invalid.
         """
-        from harness.jobs.enqueue import enqueue
+        from harness.jobs.send.enqueue import enqueue
 
         self.require_enabled()
         return enqueue(self, *args, **kwargs)
@@ -418,7 +418,7 @@ class Harness(Controls):
             InvalidPayload, UsageError: As for `enqueue`. Nothing was written.
             ConflictingJob: Roll back, because other jobs may have been written.
         """
-        from harness.jobs.enqueue import enqueue_many
+        from harness.jobs.send.enqueue import enqueue_many
 
         self.require_enabled()
         return enqueue_many(self, session, calls)
@@ -438,8 +438,8 @@ class Harness(Controls):
         Raises:
             UsageError: The session is missing or cannot be used.
         """
-        from harness.jobs.enqueue import get_default_session
-        from harness.jobs.sending import redirect_to_session
+        from harness.jobs.send.enqueue import get_default_session
+        from harness.jobs.send.sending import redirect_to_session
 
         self.require_enabled()
         session = get_default_session(self, "sending(session)") if session is None else session
@@ -449,7 +449,7 @@ class Harness(Controls):
     @contextmanager
     def send_immediately(self) -> Iterator[None]:
         """Publish straight to the broker inside the block, even if the surrounding transaction later rolls back."""
-        from harness.jobs.sending import redirect
+        from harness.jobs.send.sending import redirect
 
         with redirect(self, None):
             yield
@@ -582,7 +582,7 @@ class Harness(Controls):
             ConfigError: No store is configured.
             ContentNotStored: The upload failed.
         """
-        from harness.core.attached import upload
+        from harness.arguments.attached import upload
 
         return upload(content, self.attachments, keep=keep)
 

@@ -9,15 +9,15 @@ from uuid import UUID
 
 from celery import Task
 
+from harness.arguments.message import job_key
 from harness.core.errors import UsageError
 from harness.core.job_ids import JobId, normalize_id
-from harness.core.message import job_key
 from harness.core.text import safe_repr
 from harness.runtime import Runtime
 
 if TYPE_CHECKING:
-    from harness.core.status import Cancellation, JobStatus
     from harness.ops.letters.client import DeadLetterClient
+    from harness.outcomes.status import Cancellation, JobStatus
     from harness.schema.tables import Tenants
 
 P = ParamSpec("P")

@@ -6,7 +6,7 @@ The events need no extra. The other names are imported on first use, so that eac
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from harness.core.outcome import (
+from harness.outcomes.outcome import (
     AlertSent,
     Discarded,
     Event,

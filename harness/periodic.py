@@ -14,12 +14,12 @@ from harness.core.conf import override_setting, project_keys, read_enabled
 from harness.core.durations import coerce_duration
 from harness.core.errors import ConfigError, UsageError
 from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
-from harness.core.totals import BEAT_ENTRY
+from harness.outcomes.totals import BEAT_ENTRY
 from harness.runtime import Runtime, has_harness
 
 if TYPE_CHECKING:
     from harness.ops.beat import BeatReporter
-    from harness.ops.maintenance.tasks import MaintenanceTasks
+    from harness.ops.periodic.tasks import MaintenanceTasks
 
 log = logging.getLogger("harness")
 
@@ -65,7 +65,7 @@ def install_tasks(harness: Runtime) -> None:
 
     @cache
     def load() -> "MaintenanceTasks":
-        from harness.ops.maintenance.tasks import MaintenanceTasks
+        from harness.ops.periodic.tasks import MaintenanceTasks
 
         return MaintenanceTasks(harness)
 

@@ -20,21 +20,21 @@ from kombu.utils.imports import symbol_by_name
 from harness.core.conf import read_enabled
 from harness.core.errors import ConfigError, UsageError
 from harness.core.loggers import keep_enabled
-from harness.core.outcome import Events, JobEvent
+from harness.outcomes.outcome import Events, JobEvent
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
+    from harness.arguments.validation import Signature
     from harness.attachments import Attachments
     from harness.core.errors import HarnessError
-    from harness.core.failure import Failure
-    from harness.core.validation import Signature
     from harness.db.database import Database
-    from harness.db.shared_connection import SharedConnection
+    from harness.db.pooling.shared_connection import SharedConnection
     from harness.delivery.context import Context
     from harness.delivery.job import Job
     from harness.delivery.renewal import Renewer
     from harness.delivery.types import Delivery, JobSpec
+    from harness.failures.failure import Failure
     from harness.schema.tables import Tables
     from harness.settings import Settings
     from harness.store.dead_letter_search import Argument
@@ -78,7 +78,7 @@ class Runtime:
         #: The app's `Source`s by name.
         self.sources: dict[str, Any] = {}
         self.events = Events()
-        #: The worker's counters (`harness.worker.counters`). Set only in its main process, if they are needed.
+        #: The worker's counters (`harness.worker.reporting.counters`). Set only in its main process, if needed.
         self.counts: Any = None
         #: In a worker's main process, the sidecars that it is elected to run.
         self.elected_roles: frozenset[str] = frozenset()
@@ -147,8 +147,8 @@ class Runtime:
     @cached_property
     def settings(self) -> Settings:
         """The validated settings. Raises ConfigError if any is invalid."""
-        from harness import observe
         from harness.brokers import compression
+        from harness.observe import reports as observe
         from harness.settings import read_settings
 
         settings = read_settings(self.app, self.overrides, enabled=not self.disabled_reason)
@@ -159,7 +159,7 @@ class Runtime:
     @cached_property
     def database(self) -> Database:
         """The harness's own connection pool. A forked process opens new connections."""
-        from harness.db.silence import choose_patience
+        from harness.db.timeouts.silence import choose_patience
         from harness.schema.capabilities import check_schema
         from harness.store.django_tests import isolate
 
@@ -175,7 +175,7 @@ class Runtime:
     @cached_property
     def shared(self) -> SharedConnection:
         """The connection that the threads of a worker's main process share."""
-        from harness.db.shared_connection import SharedConnection
+        from harness.db.pooling.shared_connection import SharedConnection
 
         return SharedConnection(self.database)
 
@@ -223,8 +223,8 @@ class Runtime:
 
     @cached_property
     def store(self) -> Store:
+        from harness.arguments.digest import ArgumentForms
         from harness.brokers.messages import decode_arguments
-        from harness.core.digest import ArgumentForms
         from harness.store.store import Store
 
         self.require_enabled()
@@ -330,7 +330,7 @@ class Runtime:
 
     @cached_property
     def _report(self) -> Callable[[Database, Store, Events, JobEvent], None]:
-        from harness.observe import report
+        from harness.observe.reports import report
 
         return report
 

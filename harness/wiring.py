@@ -20,12 +20,11 @@ from harness.features.tracking.bootstep import TrackingStep
 from harness.features.unique.relay_filter import UniqueFilter
 from harness.ops.adoption.bootstep import ObserverStep
 from harness.ops.checks.startup import CheckStep
-from harness.ops.maintenance import tasks as schedule  # noqa: F401  # imported before the pool forks, so that its processes share it
 from harness.ops.metrics.bootstep import MetricsStep
+from harness.ops.periodic import tasks as schedule  # noqa: F401  # imported before the pool forks, so that its processes share it
 from harness.ops.watch import list_watch_abilities, preload_channels, run_watch, run_watch_until
 from harness.runtime import Runtime
-from harness.store.heartbeats import RECEIVER, RELAY, WATCH
-from harness.worker.activity import ACTIVITY
+from harness.store.monitoring.heartbeats import RECEIVER, RELAY, WATCH
 from harness.worker.bootsteps import (
     ActivityStep,
     HandoverStep,
@@ -38,8 +37,9 @@ from harness.worker.bootsteps import (
 from harness.worker.control import ControlStep
 from harness.worker.early_acks import SlotsStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
-from harness.worker.inherited_locks import InheritedLocksStep
-from harness.worker.runs import FinishedRun, RunListener
+from harness.worker.pool.inherited_locks import InheritedLocksStep
+from harness.worker.reporting.activity import ACTIVITY
+from harness.worker.reporting.runs import FinishedRun, RunListener
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay, run_relay_thread
 
 #: These bootsteps start in order before the pool, and stop in reverse order after it.

@@ -18,10 +18,10 @@ from benchmarks.scale.filling import WEEK
 from benchmarks.stats import Median, median
 from harness import Harness
 from harness.core.ids import uuid7
-from harness.core.outcome import Events
 from harness.db.database import Database
+from harness.maintenance.prune import prune
 from harness.ops.cli.main import harness as commands
-from harness.ops.maintenance.prune import prune
+from harness.outcomes.outcome import Events
 from harness.store.fence import FenceState, Key
 from harness.worker.sidecars.relay import build_relay
 from tests.rigs.dead_letters import Place

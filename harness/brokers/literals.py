@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 from kombu.utils import json
 
-from harness.core import marks
+from harness.arguments import marks
 
 _MARKER = "harness.literal"
 _KEYS = ("__type__", "__value__")

@@ -14,14 +14,14 @@ from celery.utils.time import maybe_iso8601
 from kombu.serialization import loads, prepare_accept_content, registry
 from kombu.utils.json import loads as load_json
 
+from harness.arguments import marks
+from harness.arguments.message import Message, job_key
 from harness.brokers import compression as limits
 from harness.brokers.compression import unpack
 from harness.brokers.postgresql import LOWEST_FIRST, get_priority_order, is_postgresql
-from harness.core import marks
 from harness.core.durations import clamp_time
 from harness.core.ids import uuid7_time
 from harness.core.job_ids import CONVERTED_ID, normalize_id
-from harness.core.message import Message, job_key
 from harness.core.text import bounded
 
 if TYPE_CHECKING:

@@ -7,10 +7,10 @@ from typing import Any
 from celery import Celery
 from kombu import Exchange, Producer, Queue, binding
 
+from harness.arguments.message import Message
 from harness.brokers.capture import Captured
 from harness.brokers.messages import decode_payload, parse_timestamp
 from harness.brokers.properties import ROUTE, without_foreign_user
-from harness.core.message import Message
 
 #: The task name stored for a message that is not a task: a monitoring event, or one that kombu sent to `harness://`.
 EVENT = "(event)"

@@ -13,6 +13,7 @@ from kombu import Producer
 from kombu.transport import redis as kombu_redis
 from redis.exceptions import ResponseError
 
+from harness.arguments.message import job_key
 from harness.brokers import quorum, sqs
 from harness.brokers.messages import (
     CAPPED,
@@ -33,10 +34,9 @@ from harness.brokers.messages import (
 from harness.brokers.properties import select_resent, without_foreign_user
 from harness.core.escapes import is_stored_as
 from harness.core.failpoints import failpoint
-from harness.core.failure import Kind, has_crashed
-from harness.core.failure_records import PartialFailure
-from harness.core.message import job_key
 from harness.core.text import bounded, type_name
+from harness.failures.failure import Kind, has_crashed
+from harness.failures.failure_records import PartialFailure
 from harness.relay.dispatcher import PublishResult, Rejected, Unroutable
 from harness.store.inbox import InboxRow
 

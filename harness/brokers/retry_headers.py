@@ -5,8 +5,8 @@ from typing import Any
 from celery import Celery
 from celery.utils.saferepr import saferepr
 
+from harness.arguments.message import jsonable
 from harness.brokers.messages import TENANT
-from harness.core.message import jsonable
 
 
 def restore_headers(app: Celery, message: Any) -> None:
@@ -41,7 +41,7 @@ def _hides(app: Celery, header: str, shown: object, arguments: Any) -> bool:
     levels = app.conf.get("task_repr_maxlevels", 3)
     if shown == saferepr(arguments, max_length, levels):
         return False
-    from harness.core.redaction import mask_by_repr  # loads pydantic, which most retries do not need
+    from harness.arguments.redaction import mask_by_repr  # loads pydantic, which most retries do not need
 
     view = jsonable(arguments)
     return bool(mask_by_repr(view, shown, max_length, levels=levels) != view)

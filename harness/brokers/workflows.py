@@ -5,7 +5,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
-from harness.core.message import job_key
+from harness.arguments.message import job_key
 from harness.core.text import bounded
 
 #: Maximum number of the next steps that are kept. The last step is kept as well.

@@ -19,6 +19,7 @@ from celery.backends.redis import RedisBackend
 from celery.exceptions import TaskRevokedError
 from celery.utils.serialization import get_pickleable_exception
 
+from harness.arguments.validation import find_shape_error
 from harness.brokers.messages import CANCELLED, REPLAY, SENT_AT, BrokerMessage, decode_payload
 from harness.canvas import chords, lost_results, redis_chords, step
 from harness.canvas.builtins import MAP
@@ -36,13 +37,12 @@ from harness.canvas.publishing import (
 from harness.canvas.redis_results import mark_as_failure, store_if_absent
 from harness.canvas.step import FinishedJob, assign_ids
 from harness.core.failpoints import failpoint
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
-from harness.core.validation import find_shape_error
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery
 from harness.delivery.waits import wake_next
+from harness.failures.failure import Failure, Kind, Reason
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
 from harness.runtime import Runtime
 from harness.store.dead_letter_search import Filter
 

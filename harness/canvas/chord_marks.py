@@ -12,9 +12,9 @@ from uuid import NAMESPACE_OID, uuid5
 from celery import Celery, states
 from kombu.utils import json
 
+from harness.arguments import marks
+from harness.arguments.message import digest
 from harness.brokers.arguments import takes_models
-from harness.core import marks
-from harness.core.message import digest
 from harness.core.task_names import MAP_RESULTS
 from harness.runtime import is_job
 

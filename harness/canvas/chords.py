@@ -16,6 +16,7 @@ from celery.canvas import Signature, maybe_signature
 from celery.exceptions import TaskRevokedError
 from celery.states import REVOKED, SUCCESS
 
+from harness.arguments.message import Message
 from harness.brokers.messages import CORRELATION
 from harness.canvas import redis_chords
 from harness.canvas.chord_marks import store_marks, with_marks
@@ -23,7 +24,6 @@ from harness.canvas.failed_sends import UnsentRecorder
 from harness.canvas.publishing import PERMANENT_ERRORS, Unpublished, call_with_retry, retrying_producer
 from harness.canvas.step import FinishedJob, assign_errback_ids
 from harness.core.failpoints import failpoint
-from harness.core.message import Message
 from harness.delivery.types import Delivery
 from harness.runtime import Runtime, is_job
 from harness.store.inbox import Arrival, outside_consumer

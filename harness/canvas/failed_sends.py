@@ -13,20 +13,20 @@ from celery.utils.saferepr import saferepr
 from kombu import compression
 from kombu.serialization import dumps
 
+from harness.arguments import marks
+from harness.arguments.digest import arguments_match, conflict_id, json_digest
+from harness.arguments.message import Message, digest, job_key, jsonable
 from harness.brokers.messages import CORRELATION, NO_TASK, ORDERING_KEY, TENANT, decode_arguments, header_string
 from harness.canvas.publishing import Incomplete, call_with_retry, format_error, unwrapped
-from harness.core import marks
-from harness.core.digest import arguments_match, conflict_id, json_digest
-from harness.core.failure import Failure, Kind, Reason, classify
-from harness.core.failure_records import FailureRecord
-from harness.core.message import Message, digest, job_key, jsonable
-from harness.core.outcome import Dead
-from harness.core.policy import GiveUp, Policy, decide
-from harness.core.reasons import UNSENT
 from harness.core.text import bounded
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Timeouts
-from harness.observe import build_event
+from harness.failures.failure import Failure, Kind, Reason, classify
+from harness.failures.failure_records import FailureRecord
+from harness.failures.policy import GiveUp, Policy, decide
+from harness.failures.reasons import UNSENT
+from harness.observe.reports import build_event
+from harness.outcomes.outcome import Dead
 from harness.runtime import Runtime, is_job
 from harness.store import inbox
 from harness.store.fence import FenceState, Key

@@ -10,9 +10,9 @@ from typing import Any
 from sqlalchemy.exc import DBAPIError
 
 from harness.canvas.publishing import Incomplete
-from harness.core.outcome import Duplicate
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import Delivery
+from harness.outcomes.outcome import Duplicate
 from harness.runtime import Runtime
 
 log = logging.getLogger("harness")

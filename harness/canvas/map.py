@@ -9,10 +9,10 @@ from typing import Any
 
 from celery.canvas import Signature, chord, group
 
+from harness.arguments import marks
 from harness.brokers.arguments import CALLS
 from harness.brokers.messages import TENANT
 from harness.canvas.builtins import MAP, RESULTS, supports_chords
-from harness.core import marks
 
 #: Maps each callback field of a message to the equivalent signature option.
 _CALLBACK_OPTIONS = {"callbacks": "link", "chain": "chain", "chord": "chord"}

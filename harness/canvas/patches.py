@@ -20,12 +20,12 @@ from weakref import WeakSet
 from celery import Celery, Task, canvas, current_app, current_task
 from celery.utils.functional import _regen
 
+from harness.arguments.marks import MarkedDict, MarkedList
 from harness.brokers.postgresql import is_postgresql
 from harness.canvas.later_steps import GeneratedId, copy_canvas, has_later_steps_to_name, name_later_steps
 from harness.core.forks import PerProcess
 from harness.core.ids import ordered_id
 from harness.core.job_ids import normalize_id, normalize_task_id, reject_enqueue_options
-from harness.core.marks import MarkedDict, MarkedList
 
 Method = Callable[..., Any]
 
@@ -117,7 +117,7 @@ def _prepare_steps(prepare: Method, chain: Any, /, *args: Any, **kwargs: Any) ->
     app = _find_app(chain) or current_app
     if not has_later_steps_to_name(app, list(chain.tasks)):
         return prepare(chain, *args, **kwargs)
-    from harness.core.hints import read_signature  # it loads pydantic, as only a job's producer does
+    from harness.arguments.hints import read_signature  # it loads pydantic, as only a job's producer does
 
     call = read_signature(prepare).bind(chain, *args, **kwargs)
     if call.arguments.get("clone", True):  # otherwise the chain is being frozen, and keeps its IDs

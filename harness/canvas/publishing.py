@@ -39,8 +39,8 @@ from redis import DataError, ResponseError  # importing a submodule first can de
 from harness.brokers import sqs
 from harness.brokers.sending import BLOCKED_FOR, publish
 from harness.core.errors import ConfigError, NoRoute, UsageError
-from harness.core.frames import is_application_file
 from harness.db.errors import causes
+from harness.failures.frames import is_application_file
 
 log = logging.getLogger("harness")
 T = TypeVar("T")

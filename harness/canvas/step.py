@@ -11,10 +11,10 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from celery.canvas import maybe_signature
 
+from harness.arguments import marks
 from harness.brokers import literals
 from harness.canvas.failed_sends import UnsentRecorder
 from harness.canvas.publishing import PERMANENT_ERRORS, CantBeSent, call_with_retry, retrying_producer
-from harness.core import marks
 from harness.core.failpoints import failpoint
 from harness.core.job_ids import normalize_id
 from harness.delivery.types import Delivery

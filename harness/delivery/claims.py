@@ -11,16 +11,16 @@ from dataclasses import replace
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Failure, Kind
-from harness.core.outcome import Duplicate, Outcome, Stale
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import is_lock_timeout
 from harness.delivery.attempt import Attempt
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Failed, Held, Result, Rollback
 from harness.delivery.protocol import check_age, take_ownership
-from harness.store.checkpoints import Checkpoint
+from harness.failures.failure import Failure, Kind
+from harness.outcomes.outcome import Duplicate, Outcome, Stale
 from harness.store.fence import FenceState
+from harness.store.running.checkpoints import Checkpoint
 
 log = logging.getLogger("harness")
 

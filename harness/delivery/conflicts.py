@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.orm import Session
 
-from harness.core.digest import conflict_id, json_digest
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.message import Message, jsonable
-from harness.core.outcome import Dead, Stale
+from harness.arguments.digest import conflict_id, json_digest
+from harness.arguments.message import Message, jsonable
 from harness.delivery.context import Conflict, Context
+from harness.failures.failure import Failure, Kind, Reason
+from harness.outcomes.outcome import Dead, Stale
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceRow, FenceState, Key
 from harness.store.inbox import Arrival, InboxRow

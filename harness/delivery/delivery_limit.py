@@ -9,13 +9,13 @@ A run locks its row only after it has been counted, so both can be counted if th
 
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Failure, Kind
-from harness.core.failure_records import PartialFailure
-from harness.core.outcome import Deferred
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.conflicts import evict_conflicting_row, find_conflict, utc_now
 from harness.delivery.context import Context, Held, NotOwner, Rollback
 from harness.delivery.protocol import take_ownership
+from harness.failures.failure import Failure, Kind
+from harness.failures.failure_records import PartialFailure
+from harness.outcomes.outcome import Deferred
 from harness.store.fence import FenceRow, FenceState
 
 #: The delivery from which a job is a suspect. Any restart can cause a second one, and must slow nothing.
@@ -63,7 +63,7 @@ def is_suspect(context: Context, deliveries: int) -> bool:
 
 def _admit_suspect(context: Context, session: Session, deliveries: int) -> bool:
     """Return whether a suspect may start. A last delivery waits for any suspect, and the others only for a last one."""
-    from harness.store.suspects import Suspects
+    from harness.store.running.suspects import Suspects
 
     suspects = context.store.get(Suspects)
     key = context.delivery.key
@@ -77,7 +77,7 @@ def _admit_suspect(context: Context, session: Session, deliveries: int) -> bool:
 
 def _defer_suspect(context: Context, session: Session, generation: int) -> Deferred:
     """Return a suspect to the relay. Another of its messages may have been admitted, and must not start unnoticed."""
-    from harness.store.suspects import Suspects
+    from harness.store.running.suspects import Suspects
 
     delay = context.timeouts.busy_delay
     context.store.inbox.put_back(session, context.delivery.key, generation, delay=delay)

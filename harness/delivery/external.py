@@ -15,12 +15,10 @@ from functools import partial
 
 from sqlalchemy.orm import Session
 
+from harness.arguments.validation import Arguments
 from harness.core.failpoints import failpoint
-from harness.core.failure import Failure, Kind, classify
-from harness.core.outcome import Outcome
-from harness.core.validation import Arguments
-from harness.db.direct import DirectSql
-from harness.db.encoding import escaping
+from harness.db.charsets.encoding import escaping
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.db.tripwire import Support
 from harness.delivery.claims import ClaimedAttempt, as_unknown
@@ -28,6 +26,8 @@ from harness.delivery.context import Context, Failed, HandlerCall, Held, Result,
 from harness.delivery.job import Job, build_job
 from harness.delivery.protocol import take_claim
 from harness.delivery.types import Claim
+from harness.failures.failure import Failure, Kind, classify
+from harness.outcomes.outcome import Outcome
 from harness.store.fence import FenceState
 from harness.transaction.types import Committed
 

@@ -8,15 +8,13 @@ from sqlalchemy import func, literal, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.core.admission import NextStep, Stored, admit, removes_row
 from harness.core.failpoints import failpoint
-from harness.core.failure import Failure, Kind
-from harness.core.outcome import Deferred, Duplicate, Stale
+from harness.db.charsets.encoding import escaping
 from harness.db.database import seconds_until
-from harness.db.direct import DirectSql
-from harness.db.encoding import escaping
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import is_lock_timeout
 from harness.db.tripwire import Support
+from harness.delivery.admission import NextStep, Stored, admit, removes_row
 from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
 from harness.delivery.context import (
     Abandoned,
@@ -31,10 +29,12 @@ from harness.delivery.context import (
     UnknownRow,
 )
 from harness.delivery.types import parse_claim_number, with_row
+from harness.failures.failure import Failure, Kind
+from harness.outcomes.outcome import Deferred, Duplicate, Stale
 from harness.store.audit import Action
 from harness.store.fence import FenceRequest, FenceState, Key, Taken
-from harness.store.holders import RUN
 from harness.store.inbox import InboxRow
+from harness.store.leases.holders import RUN
 from harness.store.ordering import Turn
 from harness.store.store import Store
 

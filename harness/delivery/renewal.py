@@ -6,10 +6,10 @@ import weakref
 from typing import Any
 
 from harness.core.forks import after_fork, detect_fork
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.native_threads import NativeLock, get_native, start_native_thread
-from harness.db.shared_connection import SharedConnection
-from harness.store.holders import Holders
+from harness.db.pooling.shared_connection import SharedConnection
+from harness.store.leases.holders import Holders
 
 log = logging.getLogger("harness")
 

@@ -5,12 +5,12 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from harness.core.message import MessageChanges
-from harness.core.outcome import Outcome
-from harness.core.validation import Arguments
-from harness.db.direct import DirectSql
+from harness.arguments.message import MessageChanges
+from harness.arguments.validation import Arguments
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.context import Context, Held, Result, Rollback
 from harness.delivery.protocol import check_age, take_ownership
+from harness.outcomes.outcome import Outcome
 from harness.store.fence import FenceState
 
 

@@ -4,11 +4,11 @@ A job is deduplicated by the service that runs it, but its inbox row belongs to 
 row moves, no outcome ever deletes it.
 """
 
-from harness.core.outcome import Stale
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.conflicts import has_different_arguments, reject_row
 from harness.delivery.context import Context
 from harness.delivery.protocol import is_abandoned
+from harness.outcomes.outcome import Stale
 from harness.store.fence import FenceState, Key
 
 

@@ -11,7 +11,7 @@ from celery import Celery, signals
 
 from harness.canvas import correlation, patches
 from harness.canvas.builtins import BUILTIN_JOBS
-from harness.core.frames import note_job_file
+from harness.failures.frames import note_job_file
 from harness.runtime import Runtime, has_harness, is_job
 
 if TYPE_CHECKING:

@@ -19,10 +19,10 @@ from celery.beat import BeatLazyFunc, Scheduler
 from celery.schedules import crontab, schedule, solar
 from celery.utils.time import maybe_make_aware
 
-from harness.core.digest import FIRING
+from harness.arguments.digest import FIRING
+from harness.arguments.message import digest
 from harness.core.job_ids import normalize_id
-from harness.core.message import digest
-from harness.core.totals import BEAT_ENTRY
+from harness.outcomes.totals import BEAT_ENTRY
 from harness.runtime import is_job
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from celery import Celery, Task
 from celery.app.task import Context
 from sqlalchemy.orm import Session
 
+from harness.arguments.hints import list_caveats
+from harness.arguments.validation import Signature
 from harness.core.errors import HarnessError
-from harness.core.hints import list_caveats
-from harness.core.validation import Signature
 from harness.delivery.job import Batch, Job
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.jobs.activation import activate, note_job

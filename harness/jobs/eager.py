@@ -8,21 +8,21 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy.exc import DBAPIError
 
+from harness.arguments.message import Message, digest, job_key
 from harness.brokers.messages import TENANT
 from harness.canvas import step
 from harness.core.errors import HarnessError, TablesUnusable
-from harness.core.failure import Failure, Kind, has_requested_retry
 from harness.core.ids import uuid7
 from harness.core.job_ids import CONVERTED_ID
-from harness.core.message import Message, digest, job_key
-from harness.core.outcome import Completed, Duplicate
 from harness.core.text import masked
 from harness.db.errors import explain_setup_error
 from harness.delivery.conflicts import conflict_failure
 from harness.delivery.context import Conflict, Failed, HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
+from harness.failures.failure import Failure, Kind, has_requested_retry
 from harness.jobs.success_hooks import ResultUnknown, has_success_hook
+from harness.outcomes.outcome import Completed, Duplicate
 from harness.store.inbox import Arrival
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from typing import Any
 from celery import Task
 from celery.local import Proxy
 
+from harness.arguments.hints import read_signature
 from harness.core.errors import UsageError
-from harness.core.hints import read_signature
 from harness.runtime import is_job
 
 #: The name prefix of Celery's built-in tasks.

@@ -12,14 +12,11 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-from harness.brokers.messages import unpacked_body
-from harness.canvas.builtins import MAP
-from harness.core.failure_records import FailureRecord
-from harness.core.hints import read_signature
-from harness.core.marks import MARKS
-from harness.core.masks import find_masks
-from harness.core.message import LARGEST, Message, build_view
-from harness.core.redaction import (
+from harness.arguments.hints import read_signature
+from harness.arguments.marks import MARKS
+from harness.arguments.masks import find_masks
+from harness.arguments.message import LARGEST, Message, build_view
+from harness.arguments.redaction import (
     MASK,
     build_scrubber,
     is_credential,
@@ -31,7 +28,10 @@ from harness.core.redaction import (
     masked_values,
     mentions_credential,
 )
-from harness.core.reprs import Repr, with_reprs
+from harness.arguments.reprs import Repr, with_reprs
+from harness.brokers.messages import unpacked_body
+from harness.canvas.builtins import MAP
+from harness.failures.failure_records import FailureRecord
 from harness.runtime import Runtime, is_job
 
 _JSON = "application/json"

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any, get_args, get_origin
 
 from celery import Task
 
+from harness.arguments.validation import Signature
 from harness.core.errors import ConfigError, SignatureError, UsageError
-from harness.core.validation import Signature
 from harness.db.session import WorkSession
-from harness.jobs.sending import capture_on_commit
+from harness.jobs.send.sending import capture_on_commit
 
 if TYPE_CHECKING:
     from harness.runtime import JobBase

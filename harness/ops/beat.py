@@ -11,8 +11,8 @@ from harness.ops.lost_runs import list_reaping_routines
 from harness.ops.routines import Routine, start_routines
 from harness.relay.catalog import PUBLISH_EVERY
 from harness.runtime import Runtime
-from harness.store.activity import MAX_LISTED, Activity
-from harness.store.heartbeats import BEAT, BEAT_ITSELF, EVERY, WATCH
+from harness.store.monitoring.activity import MAX_LISTED, Activity
+from harness.store.monitoring.heartbeats import BEAT, BEAT_ITSELF, EVERY, WATCH
 from harness.store.state import ALIVE
 
 log = logging.getLogger("harness")

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Failure
+from harness.failures.failure import Failure
 from harness.features.history.describe import Describer
 from harness.features.history.queries import RunBatches
 from harness.features.tracking.queries import Run, derive_batch_id
 from harness.features.tracking.reaper import LostRunReaper
 from harness.ops.routines import Routine
 from harness.runtime import Runtime
-from harness.worker.runs import FinishedRun, RunError, RunOutcome
+from harness.worker.reporting.runs import FinishedRun, RunError, RunOutcome
 
 log = logging.getLogger("harness")
 

@@ -8,14 +8,14 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from harness.core.failure_records import PartialFailure
-from harness.core.message import Message
-from harness.core.reasons import Advice
-from harness.core.state import CurrentState
+from harness.arguments.message import Message
+from harness.failures.failure_records import PartialFailure
+from harness.failures.reasons import Advice
 from harness.ops.jobs.running import RunningJob
 from harness.ops.jobs.runs import RunRecord
 from harness.ops.jobs.timeline import HistoryState, Step
 from harness.ops.jobs.unfinished import UnfinishedTask
+from harness.outcomes.state import CurrentState
 
 
 @dataclass(frozen=True, slots=True)

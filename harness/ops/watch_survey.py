@@ -9,7 +9,7 @@ from typing import Any
 from harness.ops.alerts.alerter import is_full_run_due
 from harness.ops.routines import Routine
 from harness.runtime import Runtime
-from harness.store.survey import Question, Survey
+from harness.store.monitoring.survey import Question, Survey
 
 #: Seconds for which the routines share an answer. They run once a second.
 MAX_AGE = 0.9

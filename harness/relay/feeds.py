@@ -14,13 +14,13 @@ from typing import NamedTuple
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.relay.ownership import Senders, build_claims, build_senders
 from harness.schema import capabilities
 from harness.schema.relay_error import IN_FLIGHT, IS_RELEASED
 from harness.schema.tables import DUE, WITH_OUTBOX, Tables, outbox_service
-from harness.store.cooldowns import build_pages_read
-from harness.store.shared_counts import SharedCounts
+from harness.store.monitoring.cooldowns import build_pages_read
+from harness.store.monitoring.shared_counts import SharedCounts
 
 #: Seconds for which a remote control message or an event is kept.
 BROADCAST_TTL = 60

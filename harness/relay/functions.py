@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy.exc import DBAPIError
 
 from harness.db.database import Database
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import INSUFFICIENT_PRIVILEGE, NOT_MIGRATED, DatabaseUnavailable, first_line, sqlstate
 from harness.relay import leasing
 from harness.relay.feeds import Deletion, Lease

@@ -8,9 +8,9 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Engine
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.schema.tables import Tables
-from harness.store.cooldowns import Cooldown, build_pages_read
+from harness.store.monitoring.cooldowns import Cooldown, build_pages_read
 
 
 def build_claims(tables: Tables, service: str, queue: str | None = None) -> str:

@@ -9,7 +9,7 @@ from harness.relay.feeds import BROADCAST_TTL
 from harness.relay.orphaned_leases import ABANDONED_AFTER
 from harness.schema.relay_error import IS_PARKED, IS_WAITER, PARKED_KIND
 from harness.schema.tables import DUE, Tables, outbox_service
-from harness.store.survey import Question, Survey
+from harness.store.monitoring.survey import Question, Survey
 
 #: Seconds between the surveys of an idle relay that no job depends on, if it would otherwise poll twice in that time.
 IDLE_POLL = 1.0

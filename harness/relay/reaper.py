@@ -6,11 +6,11 @@ import time
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.renewal import RENEWALS
 from harness.relay.feeds import Feeds
 from harness.relay.pending import EVERYTHING, Pending
-from harness.store.holders import LINES, LOCK
+from harness.store.leases.holders import LINES, LOCK
 from harness.store.store import Store
 
 log = logging.getLogger("harness")

@@ -8,8 +8,8 @@ import time
 from typing import Any
 
 from harness.db.database import Database
-from harness.db.deadlines import WATCHDOG, time_limit
-from harness.db.drivers import read_notifications
+from harness.db.dbapi.drivers import read_notifications
+from harness.db.timeouts.deadlines import WATCHDOG, time_limit
 from harness.store.ordering import notify_channel
 
 log = logging.getLogger("harness")

@@ -32,7 +32,7 @@ IS_WAITER = f"starts_with(relay_error, '{WAITS_FOR}')"
 AWAITED_NAME = f"substr(relay_error, {len(WAITS_FOR) + 1})"
 #: Matches the rows that were set aside or scheduled. A job that is due when it is enqueued is never one of them.
 IS_PARKED = "(relay_error IS NOT NULL OR (leased_until IS NULL AND available_at - created_at > interval '1 s'))"
-#: The `harness.core.state.Wait` of a parked row. This expression is indexed, so changing it needs a migration.
+#: The `harness.outcomes.state.Wait` of a parked row. This expression is indexed, so changing it needs a migration.
 PARKED_KIND = f"""(CASE
     WHEN {IS_OUT_OF_TURN} THEN 'turn'
     WHEN {IS_PAUSED} THEN 'pause'

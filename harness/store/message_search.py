@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.core.message import Message
+from harness.arguments.message import Message
 from harness.core.text import clean
 from harness.schema.tables import OUTBOX_ID, Tables, Tenants, outbox_service
 from harness.store.inbox import load_message

@@ -6,8 +6,8 @@ statements they also work behind a pooler.
 
 from typing import Any
 
-from harness.core.message import Message
-from harness.db.direct import DirectSql
+from harness.arguments.message import Message
+from harness.db.dbapi.direct import DirectSql
 from harness.schema import capabilities
 from harness.store.fence import FenceRequest, Key, Taken
 from harness.store.inbox import InboxRow, loads

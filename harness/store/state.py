@@ -13,8 +13,8 @@ from sqlalchemy import Table, TextClause
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Reason
-from harness.core.state import Blocker, CurrentState, JobState, Wait
+from harness.failures.failure import Reason
+from harness.outcomes.state import Blocker, CurrentState, JobState, Wait
 from harness.schema import capabilities
 from harness.schema.relay_error import (
     AWAITED_NAME,
@@ -29,9 +29,9 @@ from harness.schema.relay_error import (
 from harness.schema.tables import DUE, IN_OUTBOX, OUTBOX_ID, Tables, Tenants, outbox_service
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import FenceState
-from harness.store.holders import LOCK, RUN
 from harness.store.inbox import Caps
-from harness.store.locks import LABELS
+from harness.store.leases.holders import LOCK, RUN
+from harness.store.leases.locks import LABELS
 
 #: Seconds without a report after which a worker is taken to be gone.
 ALIVE = 45

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
+from harness.arguments.message import Message, count_retries
 from harness.core.errors import UsageError
-from harness.core.message import Message, count_retries
-from harness.core.state import STATES, TIMED, Wait
 from harness.core.text import clean
+from harness.outcomes.state import STATES, TIMED, Wait
 from harness.schema.relay_error import IN_FLIGHT, IS_PARKED, IS_WAITER, PARKED_KIND, is_waiting_for
 from harness.schema.tables import (
     ALL_TENANTS,

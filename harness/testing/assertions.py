@@ -10,9 +10,9 @@ from typing import Any
 from sqlalchemy import ColumnElement, Table, func, literal, select
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Reason
 from harness.core.job_ids import JobId, normalize_id
-from harness.core.state import CurrentState, JobState
+from harness.failures.failure import Reason
+from harness.outcomes.state import CurrentState, JobState
 from harness.schema.tables import tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState, Key

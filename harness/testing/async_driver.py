@@ -20,7 +20,7 @@ from sqlalchemy.pool import NullPool
 from sqlalchemy.util.concurrency import await_only, greenlet_spawn
 
 from harness.db.database import OWN_ISOLATION, Database
-from harness.db.drivers import is_asyncpg
+from harness.db.dbapi.drivers import is_asyncpg
 
 #: The methods of a DBAPI connection or cursor that may wait for the server.
 _WAITING = ("execute", "executemany", "fetchone", "fetchmany", "fetchall", "commit", "rollback", "close", "terminate")

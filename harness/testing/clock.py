@@ -10,9 +10,9 @@ import tenacity.wait
 from sqlalchemy import ColumnElement, func, select, text, update
 from sqlalchemy.orm import Session
 
-from harness.core import policy as wait
-from harness.core.failure import classify
-from harness.core.policy import Policy, Retry, decide
+from harness.failures import policy as wait
+from harness.failures.failure import classify
+from harness.failures.policy import Policy, Retry, decide
 from harness.features.limits.values import Limit
 from harness.schema.relay_error import WAITS_FOR
 from harness.schema.tables import tables_of

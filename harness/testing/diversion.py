@@ -12,8 +12,8 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, Table, delete, event, func, select
 from sqlalchemy.orm import Session
 
-from harness.db.drivers import unwrap
-from harness.jobs.caller import is_django
+from harness.db.dbapi.drivers import unwrap
+from harness.jobs.send.caller import is_django
 from harness.testing.transaction import SavepointDatabase
 
 

@@ -16,22 +16,22 @@ from sqlalchemy import Connection, func, select
 from sqlalchemy.orm import Session
 
 from harness.app import Harness
+from harness.arguments.message import digest
 from harness.brokers.messages import BrokerMessage, build_delivery, decode_arguments, decode_payload
 from harness.brokers.outbox import EVENT
 from harness.canvas.callbacks import has_callbacks
 from harness.core.errors import UsageError
 from harness.core.job_ids import JobId, normalize_id
-from harness.core.message import digest
-from harness.core.outcome import Deferred, Outcome
-from harness.core.status import Progress
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import get_harness, has_database
 from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
 from harness.jobs.coroutines import as_current
-from harness.ops.letters.replay import replay
-from harness.ops.letters.sweep import ask_gate, gate_arguments, gate_context, gate_session
+from harness.maintenance.replay import replay
+from harness.maintenance.sweep import ask_gate, gate_arguments, gate_context, gate_session
+from harness.outcomes.outcome import Deferred, Outcome
+from harness.outcomes.status import Progress
 from harness.runtime import is_job
 from harness.schema.tables import outbox_service, tables_of
 from harness.store.dead_letters import DeadLetter
@@ -46,7 +46,7 @@ from harness.testing.diversion import Diversion
 from harness.testing.progress import RecordingStatuses
 from harness.testing.sent import WORKER, Sent, attribute, captured, decode_sent, dispatched
 from harness.testing.transaction import SavepointDatabase
-from harness.worker.child import CurrentDelivery
+from harness.worker.pool.child import CurrentDelivery
 
 if TYPE_CHECKING:
     from harness.jobs.task import JobTask

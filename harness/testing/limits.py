@@ -6,9 +6,8 @@ from contextlib import contextmanager
 from sqlalchemy import DateTime, func, literal_column, select, update
 from sqlalchemy.orm import Session
 
+from harness.arguments.validation import Arguments
 from harness.core.errors import UsageError
-from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
-from harness.core.validation import Arguments
 from harness.delivery import leases
 from harness.delivery.context import Context, MustWait
 from harness.delivery.types import JobSpec
@@ -17,11 +16,12 @@ from harness.features.limits.step import LimitsStep, find_allowances
 from harness.features.limits.values import Allowance, Limit
 from harness.features.unique.queries import UniqueJobs
 from harness.features.unique.step import UniqueStep
+from harness.outcomes.outcome import Deferred, Duplicate, Outcome, Stale
 from harness.schema.relay_error import WAITS_FOR
 from harness.schema.tables import PRIORITY_CLASS
 from harness.store.fence import Key
-from harness.store.holders import RATE, SLOT
 from harness.store.inbox import seconds
+from harness.store.leases.holders import RATE, SLOT
 from harness.store.store import Store
 
 

@@ -1,11 +1,11 @@
 """Record the progress that jobs report in a test, and cancel them at a chosen point."""
 
-from harness.core.status import Progress
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.features.status.queries import Statuses
+from harness.outcomes.status import Progress
 from harness.schema.tables import Tables
 from harness.store.fence import Key
-from harness.store.stop_requests import JobColumns, StopRequest
+from harness.store.running.stop_requests import JobColumns, StopRequest
 
 _MESSAGE = "by test: cancel_at() was reached"
 

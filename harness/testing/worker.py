@@ -18,12 +18,12 @@ from sqlalchemy.pool import NullPool
 
 from harness.core.callables import reject_async, requiring_value
 from harness.core.conf import override_setting
-from harness.core.failure import Reason
 from harness.core.job_ids import JobId, normalize_id
 from harness.core.lists import reject_string
-from harness.core.policy import Retry
 from harness.db.urls import with_driver
 from harness.dev.process import ProcessTree, ServiceError, format_log_tail
+from harness.failures.failure import Reason
+from harness.failures.policy import Retry
 from harness.store.dead_letters import DeadLetter
 from harness.store.django_tests import is_test_database, is_testing
 from harness.store.inbox import InboxRow

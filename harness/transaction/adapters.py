@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import ConfigError
 from harness.db.database import Database
-from harness.db.idle import IdleCloser
+from harness.db.pooling.idle import IdleCloser
 from harness.transaction.misuse.bypass import watch_for_bypass
 from harness.transaction.sqlalchemy.app_sessions import AppSessions, SessionSource
 from harness.transaction.sqlalchemy.engine_adapter import EngineTransaction

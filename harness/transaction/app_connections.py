@@ -14,16 +14,16 @@ from psycopg2.extensions import connection as PgConnection
 from psycopg2.extensions import cursor as PgCursor
 from sqlalchemy import event
 
-from harness.core.failure import Kind, classify
-from harness.db import batching
-from harness.db.cursors import CursorProxy
 from harness.db.database import OWN_ISOLATION, Database
-from harness.db.deadlines import WATCHDOG
-from harness.db.direct import SessionTimeouts, read_timeouts
-from harness.db.drivers import TxStatus, get_status, unwrap, use_default_loaders
+from harness.db.dbapi import batching
+from harness.db.dbapi.cursors import CursorProxy
+from harness.db.dbapi.direct import SessionTimeouts, read_timeouts
+from harness.db.dbapi.drivers import TxStatus, get_status, unwrap, use_default_loaders
 from harness.db.errors import READ_ONLY, causes, sqlstate
-from harness.db.silence import DETECTOR
-from harness.db.sockets import detect_dead_peer
+from harness.db.timeouts.deadlines import WATCHDOG
+from harness.db.timeouts.silence import DETECTOR
+from harness.db.timeouts.sockets import detect_dead_peer
+from harness.failures.failure import Kind, classify
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import CURRENT
 

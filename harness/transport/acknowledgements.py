@@ -12,15 +12,15 @@ from typing import Any, NamedTuple
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.arguments.message import Message
 from harness.brokers.messages import BrokerMessage, build_delivery
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.failure_records import FailureRecord
-from harness.core.message import Message
-from harness.core.outcome import Dead, JobEvent
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.native_threads import NativeLock
 from harness.delivery.protocol import WAIT_MS, lock_fence
-from harness.observe import build_event
+from harness.failures.failure import Failure, Kind, Reason
+from harness.failures.failure_records import FailureRecord
+from harness.observe.reports import build_event
+from harness.outcomes.outcome import Dead, JobEvent
 from harness.relay.feeds import Deletion, Fate, Feeds, Lease
 from harness.relay.functions import NotCovered, TransportFunctions
 from harness.runtime import Runtime

@@ -9,15 +9,15 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import virtual
 from kombu.utils.json import dumps
 
+from harness.arguments.message import Message as StoredMessage
 from harness.brokers.capture import Captured, task_name
 from harness.brokers.group_batch import ACCEPTING
 from harness.brokers.header_types import restore_types
 from harness.brokers.messages import DELIVERY_PROPERTIES, SENT_TO, as_bytes, decode_payload
 from harness.brokers.postgresql import SCHEME, check_size
 from harness.core.errors import NoRoute, UsageError
-from harness.core.message import Message as StoredMessage
 from harness.core.text import pluralize, with_app
-from harness.jobs.sending import store_alone
+from harness.jobs.send.sending import store_alone
 from harness.relay.feeds import Feeds, Lease, QueueDepth
 from harness.runtime import Runtime
 from harness.transport import sending

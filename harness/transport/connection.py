@@ -16,7 +16,7 @@ from harness.brokers.postgresql import APP_OPTION, SCHEME, check_url, get_send_t
 from harness.core.errors import ConfigError
 from harness.db.database import call_reconnecting
 from harness.db.errors import DatabaseUnavailable
-from harness.db.idle import IdleCloser
+from harness.db.pooling.idle import IdleCloser
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import tables_of

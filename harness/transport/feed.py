@@ -10,13 +10,13 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from enum import Enum, auto
 
-from harness.core.message import Message
+from harness.arguments.message import Message
 from harness.delivery.renewal import RENEWALS
 from harness.relay.feeds import Feeds, Lease
 from harness.relay.functions import NotCovered, TransportFunctions
 from harness.relay.loop import SHORTEST_PAUSE
 from harness.runtime import Runtime
-from harness.store.cooldowns import Cooldown
+from harness.store.monitoring.cooldowns import Cooldown
 from harness.transport.acknowledgements import EarlyAcknowledgements
 from harness.transport.supply import Deliver, Supply, search
 from harness.transport.timing import BACKLOG_REST, COLLECT, WINDOW, Plan, Timing

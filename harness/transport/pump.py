@@ -20,7 +20,7 @@ from harness.relay.feeds import Lease
 from harness.relay.loop import Relay
 from harness.relay.wake_up import WakeUp
 from harness.runtime import Runtime
-from harness.store.heartbeats import RELAY
+from harness.store.monitoring.heartbeats import RELAY
 from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.doorbell import Doorbell
 from harness.transport.feed import Feed

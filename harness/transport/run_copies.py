@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 
 from sqlalchemy.exc import DBAPIError
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.relay.feeds import Lease
 from harness.runtime import Runtime
 from harness.schema import capabilities

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from harness.brokers.capture import Captured
 from harness.brokers.postgresql import get_send_timeout
+from harness.db.charsets.encoding import without_client_escapes
 from harness.db.database import call_reconnecting
-from harness.db.direct import DirectSql
-from harness.db.encoding import without_client_escapes
-from harness.jobs.caller import execute, run_steps
-from harness.jobs.sending import build_job_entry, build_outbox_entry, insert_job_or_message, prepare_for_transport
+from harness.db.dbapi.direct import DirectSql
+from harness.jobs.send.caller import execute, run_steps
+from harness.jobs.send.sending import build_job_entry, build_outbox_entry, insert_job_or_message, prepare_for_transport
 from harness.relay.functions import NotCovered, TransportFunctions
 from harness.runtime import Runtime
 from harness.store.enqueue import DROP_PARTS, Entry

@@ -5,11 +5,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from harness.arguments.message import Message
 from harness.brokers.messages import mark_released
 from harness.brokers.properties import ROUTE, select_resent
 from harness.brokers.publisher import build_headers, find_missing_names
 from harness.core.failpoints import failpoint
-from harness.core.message import Message
 from harness.relay.catalog import Catalog
 from harness.relay.dispatcher import InboxDispatcher, LeaseTerms, Outlet, PublishResult
 from harness.relay.feeds import Feeds, Lease

@@ -20,13 +20,14 @@ from harness.delivery import last_progress
 from harness.jobs.activation import on_first_job
 from harness.runtime import Runtime
 from harness.transaction.misuse.bypass import watch_sqlalchemy
-from harness.worker import connections, monitoring
-from harness.worker.activity import ACTIVITY, keep_reporting
+from harness.worker import connections
 from harness.worker.early_acks import commit_early_acks
 from harness.worker.extensions import get_extensions
-from harness.worker.handover import settle_rejected_tasks
 from harness.worker.paused_tasks import hold_paused_tasks
 from harness.worker.pauses import EVERY, KNOWN
+from harness.worker.pool.handover import settle_rejected_tasks
+from harness.worker.reporting import monitoring
+from harness.worker.reporting.activity import ACTIVITY, keep_reporting
 from harness.worker.sidecars.election import Candidate
 from harness.worker.sidecars.poller import Poller
 from harness.worker.sidecars.process import end_with_worker, forget_worker, is_worker, remember_worker

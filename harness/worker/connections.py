@@ -7,8 +7,8 @@ from celery import signals
 from celery.concurrency.thread import TaskPool as ThreadPool
 from kombu.utils.compat import detect_environment
 
-from harness.db.idle import IdleCloser
-from harness.db.quota import SHARED_CONNECTIONS, Quota
+from harness.db.pooling.idle import IdleCloser
+from harness.db.pooling.quota import SHARED_CONNECTIONS, Quota
 from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
 from harness.transaction.app_connections import AppConnections

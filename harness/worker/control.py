@@ -20,13 +20,13 @@ from celery.worker.components import Beat, Pool
 from celery.worker.control import control_command, inspect_command
 from kombu.utils.compat import detect_environment
 
-from harness.core.reasons import tracked_consumer
 from harness.db.native_threads import get_native, start_native_thread
+from harness.failures.reasons import tracked_consumer
 from harness.runtime import Runtime
 from harness.worker.bootsteps import find_step
+from harness.worker.reporting.stacks import DUMP, StackPipe, read_own_stack
 from harness.worker.request import JobRequest, get_task_name
 from harness.worker.spawning.inheritance import Current, on_spawn
-from harness.worker.stacks import DUMP, StackPipe, read_own_stack
 from harness.worker.stopping.listener import Listener
 from harness.worker.stopping.pools import extend_gevent, extend_prefork, extend_soft_limit
 from harness.worker.stopping.reports import Survivors

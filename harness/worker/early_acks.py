@@ -23,8 +23,8 @@ from celery.worker.state import task_ready
 from harness.brokers.postgresql import is_postgresql
 from harness.db.errors import DatabaseUnavailable
 from harness.db.native_threads import call_blocking
-from harness.worker.prefork import feed_idle_processes
-from harness.worker.recorder import RETRY_AFTER, has_slots
+from harness.worker.pool.prefork import feed_idle_processes
+from harness.worker.pool.recorder import RETRY_AFTER, has_slots
 from harness.worker.request import JobRequest, is_requested
 from harness.worker.tracked import Tracked
 

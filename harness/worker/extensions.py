@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from threading import Event
 from typing import TYPE_CHECKING, Any, cast
 
-from harness.core.message import Message
+from harness.arguments.message import Message
 from harness.relay.prefilter import RelayFilter
 from harness.runtime import Runtime
-from harness.worker.runs import RunListener
+from harness.worker.reporting.runs import RunListener
 
 if TYPE_CHECKING:
     from celery.worker.consumer import Consumer

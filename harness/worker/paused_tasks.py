@@ -24,10 +24,10 @@ from harness.runtime import Runtime
 from harness.schema.tables import outbox_service
 from harness.store.fence import Key
 from harness.store.inbox import Arrival, outside_consumer
-from harness.worker.child import Reply
 from harness.worker.pauses import KNOWN
-from harness.worker.pool_errors import run_guarded
-from harness.worker.recorder import RETRY_AFTER
+from harness.worker.pool.child import Reply
+from harness.worker.pool.pool_errors import run_guarded
+from harness.worker.pool.recorder import RETRY_AFTER
 from harness.worker.request import JobRequest, read_message
 from harness.worker.tracked import Tracked
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from harness.core.message import Message
+from harness.arguments.message import Message
 from harness.store.inbox import InboxRow
 
 QUEUE = "jobs"

@@ -13,7 +13,7 @@ import pytest
 from redis.exceptions import ConnectionError as RedisConnectionError
 from sqlalchemy.orm import Session
 
-from harness.core import marks
+from harness.arguments import marks
 from harness.dev.process import free_port
 from harness.ops.checks.facts import QueueFacts
 from harness.ops.checks.rabbitmq import _merge_server_state

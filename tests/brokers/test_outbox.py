@@ -3,9 +3,9 @@
 import pytest
 from kombu import Producer, Queue
 
+from harness.arguments.message import Message
 from harness.brokers.capture import Captured
 from harness.brokers.outbox import publish_stored, with_route
-from harness.core.message import Message
 from tests.rigs.workers import client, until
 
 

@@ -76,7 +76,7 @@ def new() -> str:
 
 def replay(database: str, job_id: str, state: State) -> None:
     """Wait for the job's dead letter and replay it."""
-    from harness.ops.letters.replay import replay as replay_letter
+    from harness.maintenance.replay import replay as replay_letter
 
     letter = until(lambda: state.letter(job_id), 30, "a letter")
     app = Celery("operator", broker="memory://", set_as_current=False)

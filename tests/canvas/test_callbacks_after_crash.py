@@ -6,9 +6,9 @@ from typing import Any
 from celery import Celery
 
 from harness import Harness
+from harness.arguments.message import Message
 from harness.brokers.messages import BrokerMessage
 from harness.canvas.callbacks import build_request
-from harness.core.message import Message
 
 
 def parse_request(body: Any, content_type: str = "application/json") -> Any:

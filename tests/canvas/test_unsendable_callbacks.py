@@ -11,13 +11,13 @@ from celery.app.task import Context
 from kombu import Connection, Exchange, Queue
 
 from harness import Harness
+from harness.arguments.message import Message
 from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.canvas import callbacks as callbacks
 from harness.canvas.step import assign_ids
 from harness.core.errors import NoMessage
-from harness.core.message import Message
-from harness.core.outcome import Completed
-from harness.ops.letters.replay import replay as replay_letter
+from harness.maintenance.replay import replay as replay_letter
+from harness.outcomes.outcome import Completed
 from harness.testing import failpoints
 from tests.canvas.helpers import CanvasClient, new
 from tests.rigs.workers import State, Worker, until

@@ -8,9 +8,9 @@ import pytest
 from celery import Celery
 
 from harness import Unreadable
+from harness.arguments.hints import read_signature
 from harness.canvas.callbacks import DeadLettered
 from harness.canvas.errbacks import FAILED, build_errback_headers, failing, with_failure
-from harness.core.hints import read_signature
 from harness.core.stored_names import STORED
 
 

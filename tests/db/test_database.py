@@ -12,16 +12,17 @@ from sqlalchemy.exc import StatementError
 from sqlalchemy.orm import Session
 
 from harness import Harness
-from harness.core.outcome import Completed, Deferred, Duplicate
-from harness.db import batching, sockets
 from harness.db.database import Database
-from harness.db.direct import DirectSql
+from harness.db.dbapi import batching
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_unavailable
-from harness.db.shared_connection import autocommit_cursor
+from harness.db.pooling.shared_connection import autocommit_cursor
+from harness.db.timeouts import sockets
 from harness.delivery.types import Delivery, Timeouts
 from harness.ops.metrics import health
+from harness.outcomes.outcome import Completed, Deferred, Duplicate
 from harness.relay.wake_up import WakeUp
-from harness.store.locks import take_lock
+from harness.store.leases.locks import take_lock
 from harness.store.store import Store
 from harness.transaction.proxy import ConnectionProxy
 from tests.delivery.running import deliver, spec_for

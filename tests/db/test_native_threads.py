@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 
 from harness.db.native_threads import call_blocking, get_native
-from harness.observe import get_sentry_client
+from harness.observe.reports import get_sentry_client
 from tests.rigs.workers import ROOT
 
 
@@ -23,7 +23,7 @@ def test_module_that_is_being_imported_counts_as_unused(monkeypatch):
 @pytest.mark.process
 def test_masking_imports_neither_sentry_nor_gevent():
     program = (
-        "import sys; from harness.core.redaction import is_credential; "
+        "import sys; from harness.arguments.redaction import is_credential; "
         "print(is_credential('session'), {'sentry_sdk', 'gevent'} & {*sys.modules})"
     )
     assert subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True) == "True set()\n"

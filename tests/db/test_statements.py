@@ -9,12 +9,12 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Harness
-from harness.core.message import Message
-from harness.core.outcome import Completed
+from harness.arguments.message import Message
 from harness.db.statements import Effect, inspect_sql
 from harness.delivery.context import Failed
 from harness.delivery.job import Job
 from harness.delivery.types import Delivery, Timeouts
+from harness.outcomes.outcome import Completed
 from harness.store.inbox import Arrival
 from tests.delivery.running import attempt as work
 from tests.rigs.workers import until

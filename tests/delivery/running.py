@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from sqlalchemy import text
 
+from harness.arguments.validation import Signature
 from harness.core import failpoints
-from harness.core.validation import Signature
 from harness.delivery.context import Context, HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery, JobSpec, Timeouts

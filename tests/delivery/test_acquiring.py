@@ -9,13 +9,13 @@ import pytest
 from sqlalchemy import text
 
 from harness import Limit
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.progress import Reporter
 from harness.delivery.types import Delivery, External
 from harness.features.limits.step import LimitsStep
 from harness.features.status.step import StatusStep
-from harness.store.locks import take_lock
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Stale
+from harness.store.leases.locks import take_lock
 from tests.delivery.running import DELIVERY, never, throw, write
 from tests.rigs.dead_letters import SERVICE, arrival
 from tests.rigs.workers import until

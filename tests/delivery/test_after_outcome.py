@@ -1,10 +1,10 @@
 """Nothing that fails after a job's commit changes its outcome."""
 
-from harness.core.outcome import Completed, Duplicate
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.steps import OptionStep
+from harness.outcomes.outcome import Completed, Duplicate
 from tests.delivery.running import never, write
 
 

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Failure, Kind
-from harness.core.message import Message
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
-from harness.core.policy import Policy
-from harness.core.validation import Signature
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.db.database import Database
 from harness.delivery.job import Job
 from harness.delivery.types import Delivery, JobSpec, Timeouts
+from harness.failures.failure import Failure, Kind
+from harness.failures.policy import Policy
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
 from harness.relay.leasing import Dispatch
 from harness.store.dead_letter_search import Filter
 from harness.store.fence import FenceState

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from harness import UsageError
-from harness.core.outcome import Completed, Dead
-from harness.store.checkpoints import MAX_STATE_BYTES, Checkpoint
+from harness.outcomes.outcome import Completed, Dead
+from harness.store.running.checkpoints import MAX_STATE_BYTES, Checkpoint
 from tests.delivery.checkpointing import run_until_killed
 from tests.delivery.running import DELIVERY, Runner, write
 from tests.rigs.dead_letters import Place

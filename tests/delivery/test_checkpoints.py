@@ -7,12 +7,12 @@ import pytest
 from sqlalchemy import text
 
 from harness import UsageError
-from harness.core.failure import Failure, Kind
-from harness.core.outcome import Completed, Dead, Deferred
 from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor
-from harness.store.checkpoints import Checkpoint
+from harness.failures.failure import Failure, Kind
+from harness.outcomes.outcome import Completed, Dead, Deferred
 from harness.store.fence import FenceState
+from harness.store.running.checkpoints import Checkpoint
 from tests.delivery.checkpointing import in_three_steps, run_until_killed
 from tests.delivery.running import DELIVERY, never, write
 from tests.rigs.dead_letters import arrival

@@ -8,19 +8,19 @@ from typing import Any
 import pytest
 import tenacity
 
-from harness.core.digest import ArgumentForms, conflict_id
+from harness.arguments.digest import ArgumentForms, conflict_id
+from harness.arguments.message import Message, digest
+from harness.arguments.validation import Signature
 from harness.core.errors import Permanent
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.message import Message, digest
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
-from harness.core.policy import Policy
-from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.context import Context
 from harness.delivery.delivery_limit import count_delivery
 from harness.delivery.types import Delivery, External, JobSpec, Timeouts
 from harness.delivery.waits import defer_as_busy
-from harness.ops.letters.replay import discard, replay
+from harness.failures.failure import Failure, Kind, Reason
+from harness.failures.policy import Policy
+from harness.maintenance.replay import discard, replay
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
 from harness.store.dead_letter_search import Filter
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState, Key

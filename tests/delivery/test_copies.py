@@ -15,10 +15,10 @@ from sqlalchemy import text
 from harness import JobTask, Limit, Permanent, RetryLater
 from harness.brokers.messages import HANDED_BACK, build_delivery
 from harness.brokers.publisher import build_headers
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery import protocol, waits
 from harness.delivery.delivery_limit import count_delivery
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.worker.request import JobRequest
 from tests.delivery.running import DELIVERY, Killed, never, throw
 from tests.rigs.workers import until

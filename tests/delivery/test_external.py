@@ -16,13 +16,10 @@ from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.canvas import step
 from harness.core.errors import AlreadyReplayed, ConfigError, NotReady, OutcomeUnknown, Permanent
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.message import Message
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
-from harness.core.policy import Policy
-from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery import external
@@ -31,7 +28,10 @@ from harness.delivery.external import ExternalAttempt, kill_self_after
 from harness.delivery.job import Job
 from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery, External, JobSpec, Timeouts
-from harness.ops.letters.replay import replay
+from harness.failures.failure import Failure, Kind, Reason
+from harness.failures.policy import Policy
+from harness.maintenance.replay import replay
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure

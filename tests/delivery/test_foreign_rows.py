@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from harness.core.failure import Reason
-from harness.core.outcome import Completed, Duplicate, Stale
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.types import Delivery, External
+from harness.failures.failure import Reason
+from harness.outcomes.outcome import Completed, Duplicate, Stale
 from tests.delivery.running import DELIVERY, Killed, never, throw
 from tests.rigs.dead_letters import arrival, message
 

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.brokers.messages import CONSUMER, GENERATION
-from harness.ops.letters.replay import replay
+from harness.maintenance.replay import replay
 from harness.worker.sidecars.relay import build_relay
 from tests.rigs.workers import State, Worker, on_one_broker, until
 

@@ -9,12 +9,12 @@ import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Reason
-from harness.core.message import Message
-from harness.core.outcome import Completed, Dead, Deferred, Events, Outcome
-from harness.core.validation import Signature
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Timeouts
+from harness.failures.failure import Reason
+from harness.outcomes.outcome import Completed, Dead, Deferred, Events, Outcome
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver

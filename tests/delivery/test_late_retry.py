@@ -5,13 +5,13 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.message import Message
-from harness.core.outcome import Dead, Deferred
-from harness.core.policy import Policy
-from harness.core.validation import Signature
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Timeouts
+from harness.failures.failure import Failure, Kind, Reason
+from harness.failures.policy import Policy
+from harness.outcomes.outcome import Dead, Deferred
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure

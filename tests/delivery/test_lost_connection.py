@@ -10,14 +10,14 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Reason
-from harness.core.message import Message
-from harness.core.outcome import Completed, Dead, Deferred, Outcome
-from harness.core.validation import Signature
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.retry_decision import record_failure
 from harness.delivery.types import Delivery, JobSpec, Timeouts
+from harness.failures.failure import Reason
+from harness.outcomes.outcome import Completed, Dead, Deferred, Outcome
 from harness.relay.leasing import Dispatch
 from harness.store.inbox import Arrival
 from harness.store.store import Store

@@ -9,15 +9,15 @@ import pytest
 import tenacity
 from sqlalchemy import text
 
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.core.errors import NotReady
-from harness.core.failure import Reason
-from harness.core.message import Message
-from harness.core.outcome import Completed, Dead, Deferred, Outcome
-from harness.core.policy import Policy
-from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery import retry_decision as verdict
 from harness.delivery.types import Delivery, JobSpec, Timeouts
+from harness.failures.failure import Reason
+from harness.failures.policy import Policy
+from harness.outcomes.outcome import Completed, Dead, Deferred, Outcome
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver

@@ -4,7 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from harness.core.outcome import Completed, Stale
+from harness.outcomes.outcome import Completed, Stale
 from tests.delivery.checkpointing import in_three_steps, run_until_killed
 from tests.delivery.running import DELIVERY, never
 

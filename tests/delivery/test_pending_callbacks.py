@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.canvas import step as kept
-from harness.core.message import Message
-from harness.core.outcome import Completed, Deferred, Duplicate, Outcome, Stale
-from harness.core.policy import Policy
-from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.context import Context
 from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery, JobSpec, Timeouts
+from harness.failures.policy import Policy
+from harness.outcomes.outcome import Completed, Deferred, Duplicate, Outcome, Stale
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store

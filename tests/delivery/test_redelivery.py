@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from harness.core.failure import Reason
-from harness.core.outcome import Dead, Stale
+from harness.failures.failure import Reason
+from harness.outcomes.outcome import Dead, Stale
 from tests.delivery.running import DELIVERY, Killed, never, throw
 
 

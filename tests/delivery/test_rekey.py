@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 import tenacity
 
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.core.errors import Permanent
-from harness.core.failure import Failure, Kind
-from harness.core.message import Message
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Expired, Outcome, Stale
-from harness.core.policy import Policy
-from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Timeouts
-from harness.ops.letters.replay import discard, replay
+from harness.failures.failure import Failure, Kind
+from harness.failures.policy import Policy
+from harness.maintenance.replay import discard, replay
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Events, Expired, Outcome, Stale
 from harness.store.dead_letter_search import Filter
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState

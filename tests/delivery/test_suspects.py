@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
-from harness.core.failure import Reason
-from harness.core.outcome import Completed, Duplicate, Stale
 from harness.delivery import waits
 from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
+from harness.failures.failure import Reason
+from harness.outcomes.outcome import Completed, Duplicate, Stale
 from tests.delivery.running import Killed, deliver, never, spec_for, throw, write
 from tests.rigs.dead_letters import arrival
 

@@ -13,17 +13,17 @@ from sqlalchemy import create_engine, make_url, orm
 
 from harness import Harness, Job, Limit, UsageError
 from harness.core.errors import Unrecorded
-from harness.core.failure import Reason
-from harness.core.outcome import Completed, Duplicate
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery import leases, wait_budget
 from harness.delivery.executor import wait_if_early
 from harness.delivery.types import Delivery
+from harness.failures.failure import Reason
+from harness.outcomes.outcome import Completed, Duplicate
 from harness.relay.leasing import Dispatch
 from harness.store.fence import FenceState
-from harness.store.holders import LOCK, Holder, build_name
-from harness.store.locks import try_lock
+from harness.store.leases.holders import LOCK, Holder, build_name
+from harness.store.leases.locks import try_lock
 from tests.delivery.running import DELIVERY, Killed, never, throw, write
 from tests.rigs.dead_letters import SERVICE, arrival, message
 

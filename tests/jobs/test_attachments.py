@@ -16,10 +16,10 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Attached, ConflictingJob, Harness, Permanent
+from harness.arguments.message import digest
 from harness.attachments import Attachments
 from harness.brokers.messages import unpacked_body
 from harness.core.errors import ConfigError, ContentNotStored, InvalidPayload
-from harness.core.message import digest
 from harness.store.inbox import load_message
 from tests.rigs.workers import State
 

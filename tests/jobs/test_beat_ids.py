@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness import Harness, JobTask
-from harness.core.digest import FIRING
+from harness.arguments.digest import FIRING
 from harness.jobs.beat import due_time, install_ids
 
 #: The period in seconds, and the schedule. Celery rounds relative schedules down, so 90 s means every minute.

@@ -39,7 +39,9 @@ def test_first_requests_of_a_web_process_all_succeed(case, database, state):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("module", ["canvas.publishing", "canvas.redis_results", "jobs.enqueue", "brokers.sending"])
+@pytest.mark.parametrize(
+    "module", ["canvas.publishing", "canvas.redis_results", "jobs.send.enqueue", "brokers.sending"]
+)
 def test_sender_imports_redis_before_its_submodules(module):
     """Python locks a submodule before its package, and `redis` imports its submodules. Two threads could deadlock."""
     program = f"""if True:

@@ -8,7 +8,7 @@ from kombu import Exchange, Queue
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.core.outcome import Completed, Dead, Deferred
+from harness.outcomes.outcome import Completed, Dead, Deferred
 from harness.testing.jobs import Jobs
 from tests.jobs.tenant_tasks import TenantFirst, add_note
 

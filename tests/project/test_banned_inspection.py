@@ -69,4 +69,4 @@ def test_exempt_files_are_exactly_those_that_use_a_banned_api():
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert {line.partition(":")[0] for line in result.stdout.splitlines()} == EXEMPT, result.stderr
     signatures = {line.partition(":")[0] for line in result.stdout.splitlines() if "read_signature" in line}
-    assert signatures == {"harness/core/hints.py"}, "an exempt file must use read_signature too"
+    assert signatures == {"harness/arguments/hints.py"}, "an exempt file must use read_signature too"

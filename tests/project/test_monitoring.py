@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from harness import monitoring
-from harness.core import outcome
+from harness.outcomes import outcome
 
 
 def test_every_event_is_exported() -> None:

@@ -82,7 +82,7 @@ def test_sending_jobs_loads_no_operations(database):
             plain.delay(3)
     """
     assert not within(
-        run(PLAIN, sending)["modules"], "harness.ops", "harness.wiring", "alembic", "harness.worker.child"
+        run(PLAIN, sending)["modules"], "harness.ops", "harness.wiring", "alembic", "harness.worker.pool.child"
     )
 
 
@@ -96,7 +96,9 @@ def test_importing_an_app_creates_none_of_celerys_loggers(job):
 
 def test_help_imports_no_command():
     showing = "from celery.bin.celery import celery; celery.main(['harness', '--help'], standalone_mode=False)"
-    assert not within(run(showing)["modules"], "sqlalchemy", "pydantic", "harness.ops.cli.check", "harness.dev.server")
+    assert not within(
+        run(showing)["modules"], "sqlalchemy", "pydantic", "harness.ops.cli.service.check", "harness.dev.server"
+    )
 
 
 def test_help_lists_each_command_as_click_would():
@@ -125,5 +127,5 @@ def test_worker_loads_only_the_operations_that_it_runs():
     """
     modules = run(PLAIN, starting)["modules"]
     assert "harness.wiring" in modules
-    assert not within(modules, "harness.ops.admin", "harness.ops.maintenance.erasure", "harness.ops.console", "alembic")
+    assert not within(modules, "harness.ops.admin", "harness.ops.erasing.erasure", "harness.ops.console", "alembic")
     assert len(within(modules, "harness")) <= WORKER_MODULES

@@ -6,7 +6,7 @@ import threading
 from collections import Counter
 from typing import Any
 
-from harness.core.outcome import Completed
+from harness.outcomes.outcome import Completed
 from harness.store.inbox import Caps
 from tests.delivery.ordering.lane import Lane
 

@@ -14,7 +14,7 @@ from itertools import count
 import pytest
 from sqlalchemy import text
 
-from harness.core.outcome import Events
+from harness.outcomes.outcome import Events
 from harness.relay import lane_search
 from harness.relay.loop import Relay
 from harness.store.enqueue import Entry

@@ -14,7 +14,7 @@ from unittest.mock import Mock, patch
 import pytest
 from sqlalchemy import event, text
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.relay import dispatcher, lane_search, lanes
 from harness.relay.dispatcher import Unroutable
 from harness.relay.leasing import Dispatch

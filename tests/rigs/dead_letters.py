@@ -10,12 +10,12 @@ from typing import Any
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.message import Message
-from harness.core.outcome import Event, Events
-from harness.core.validation import Signature
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import JobSpec
+from harness.failures.failure import Failure, Kind, Reason
+from harness.outcomes.outcome import Event, Events
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
 from harness.store.store import Store

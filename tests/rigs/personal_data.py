@@ -1,6 +1,6 @@
 """Store a value that must be erased, and find the tables that still contain it."""
 
-from harness.core.failure import Failure, Kind, Reason
+from harness.failures.failure import Failure, Kind, Reason
 from harness.ops.letters.causes import count_causes
 from tests.rigs.dead_letters import SERVICE, arrival, message
 

@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import fields
 from typing import Any
 
-from harness.core.outcome import Events
 from harness.db.database import Database
+from harness.outcomes.outcome import Events
 from harness.relay.dispatcher import InboxDispatcher, LeaseTerms, Outlet, Publish, PublishResult, Unroutable
 from harness.relay.loop import Relay
 from harness.store.inbox import InboxRow

@@ -7,7 +7,7 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import text
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.schema import capabilities
 from harness.schema.capabilities import MissingMigration, has, require
 from harness.schema.migrations import upgrade

@@ -7,8 +7,8 @@ import threading
 import pytest
 from sqlalchemy.exc import DBAPIError
 
-from harness.core.failure import Reason
 from harness.db.errors import sqlstate
+from harness.failures.failure import Reason
 from harness.schema.tables import FENCE_STATES
 from harness.store.inbox import Arrival
 from tests.rigs.dead_letters import Place, arrival
@@ -146,7 +146,7 @@ def test_stored_message_round_trips_exactly(place: Place) -> None:
     from decimal import Decimal
     from uuid import UUID
 
-    from harness.core.message import Message
+    from harness.arguments.message import Message
 
     headers = {
         "text": "\u0000 \ud800 \U0001f600",

@@ -51,7 +51,7 @@ def test_populated_database_can_be_downgraded_and_upgraded(empty: Place) -> None
     place.done("done")
     place.wait("waits")
     letter = place.dead("dead")
-    from harness.ops.letters.replay import discard
+    from harness.maintenance.replay import discard
 
     discard(place.database, place.store, "billing", letter, "ann", place.events, "no need")
     upgrade(place.url)

@@ -7,16 +7,16 @@ from celery import Celery
 from sqlalchemy import make_url, text
 
 from harness import Harness, Permanent
-from harness.core.outcome import Completed, Dead, Deferred
 from harness.db.database import Database
 from harness.delivery.types import Delivery, Timeouts
 from harness.ops.checks.finding import Severity
 from harness.ops.checks.run import diagnose
+from harness.outcomes.outcome import Completed, Dead, Deferred
 from harness.schema.definers import DEFINERS
 from harness.schema.migrations import grants, upgrade
 from harness.schema.revisions import OLDEST
 from harness.store.store import Store
-from harness.worker.pool_errors import run_guarded
+from harness.worker.pool.pool_errors import run_guarded
 from tests.delivery.running import deliver, spec_for, throw
 from tests.rigs.dead_letters import arrival
 from tests.rigs.servers import run_sql

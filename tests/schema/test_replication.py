@@ -3,9 +3,9 @@
 import pytest
 from sqlalchemy import text
 
-from harness.core.outcome import Completed
 from harness.db.database import Database
 from harness.delivery.types import Delivery, Timeouts
+from harness.outcomes.outcome import Completed
 from harness.schema.migrations import upgrade
 from harness.store.store import Store
 from tests.delivery.running import deliver, spec_for

@@ -10,12 +10,12 @@ from sqlalchemy import make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.core.message import Message
-from harness.core.outcome import Completed, Duplicate
+from harness.arguments.message import Message
 from harness.db.database import Database
-from harness.db.direct import first_row
+from harness.db.dbapi.direct import first_row
 from harness.delivery.context import Failed
 from harness.delivery.types import Delivery, Timeouts
+from harness.outcomes.outcome import Completed, Duplicate
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import attempt as work

@@ -6,10 +6,10 @@ import pytest
 from sqlalchemy import select
 from sqlalchemy.exc import DBAPIError
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.schema.tables import tables_of
 from harness.store.dead_letter_search import Filter
-from harness.store.locks import take_lock
+from harness.store.leases.locks import take_lock
 from tests.rigs.dead_letters import SERVICE
 
 

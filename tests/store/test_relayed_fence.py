@@ -3,7 +3,7 @@
 import pytest
 from sqlalchemy import text
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.store.fence import FenceRequest, FenceState, Key, TransactionTimeouts
 from tests.rigs.dead_letters import arrival
 

@@ -14,10 +14,10 @@ from sqlalchemy.pool import NullPool
 
 from harness import Harness
 from harness.core.errors import Unrecorded, UsageError
-from harness.core.failure import Reason
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.db.urls import with_driver
+from harness.failures.failure import Reason
 from harness.jobs.options.option import warn_once
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.testing import jobs
 from harness.testing.clock import steady_jitter
 from harness.testing.jobs import Jobs

@@ -14,7 +14,7 @@ from sqlalchemy import create_engine, func, select, text
 from sqlalchemy.pool import NullPool
 
 from harness import Permanent
-from harness.db.drivers import unwrap
+from harness.db.dbapi.drivers import unwrap
 from harness.transaction.transaction import current_transaction
 from tests.transaction import backends
 from tests.transaction.backends import DRIVER, KIND, URL, SessionLocal, another, outside, quickly, scenario, settle

@@ -16,7 +16,7 @@ from sqlalchemy import NullPool, create_engine, event, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
 from harness.transaction.adapters import Adapters
 from harness.transaction.sqlalchemy.app_connections import EngineConnections

@@ -7,9 +7,9 @@ import pytest
 from kombu import Connection
 from sqlalchemy.orm import Session
 
-from harness.db.direct import DirectSql
-from harness.ops.letters.replay import replay
-from harness.store.locks import take_lock
+from harness.db.dbapi.direct import DirectSql
+from harness.maintenance.replay import replay
+from harness.store.leases.locks import take_lock
 from tests.rigs.dead_letters import Place, arrival, message
 from tests.rigs.workers import State, client, until
 from tests.transaction.adapters import ALL, ASYNC, DJANGO, OWN, SESSIONS, SYNC_SESSIONS, Site

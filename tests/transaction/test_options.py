@@ -6,7 +6,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from harness import Harness, Job, JobTask, UsageError
 from harness.core.errors import ConfigError
-from harness.store.checkpoints import Checkpoint
+from harness.store.running.checkpoints import Checkpoint
 from harness.transaction.adapters import Adapters
 
 

@@ -7,8 +7,8 @@ import pytest
 from sqlalchemy import event, text
 from sqlalchemy.orm import Session
 
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.db.session import WorkSession
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.schema.migrations import downgrade
 from harness.schema.revisions import OLDEST
 from harness.transaction.transaction import current_transaction

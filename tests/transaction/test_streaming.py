@@ -7,11 +7,11 @@ from celery import Celery
 from sqlalchemy import create_engine, make_url, orm, text
 
 from harness import Harness, Job
-from harness.core.message import Message
-from harness.core.outcome import Completed
+from harness.arguments.message import Message
 from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
+from harness.outcomes.outcome import Completed
 from harness.store.inbox import Arrival
 
 STREAM = text("SELECT generate_series(1, 5)").execution_options(stream_results=True, yield_per=2)

@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 
 from harness import Harness
 from harness.core.errors import HarnessError, TransactionRefused
-from harness.db.drivers import unwrap
+from harness.db.dbapi.drivers import unwrap
 from harness.db.errors import SchemaOutdated
 from harness.delivery.external import ExternalAttempt
 from harness.schema.migrations import downgrade, grants

@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from harness.ops.letters.replay import replay
+from harness.maintenance.replay import replay
 from tests.rigs.dead_letters import Place
 from tests.rigs.workers import State, client, until
 from tests.transaction.adapters import Site

@@ -9,7 +9,7 @@ import psycopg2
 import pytest
 from sqlalchemy import event
 
-from harness.db import idle
+from harness.db.pooling import idle
 from tests.ops.metrics.scraping import WorkerPort
 from tests.rigs.forked import celery
 from tests.rigs.silent_proxy import SilentProxy

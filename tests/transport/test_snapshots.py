@@ -8,10 +8,10 @@ import pytest
 from harness.ops.alerts.unserved import find_unserved
 from harness.ops.metrics import queries
 from harness.relay import lane_search
-from harness.store import cooldowns
+from harness.store.monitoring import cooldowns
 from harness.transport.feed import Feed
 from harness.transport.routing import Router
-from harness.worker.queues import measure_inbox
+from harness.worker.reporting.queues import measure_inbox
 
 #: Rows whose order in the indexes differs from that in the table, so that each entry costs a page.
 CHURN = """

@@ -5,7 +5,7 @@ from contextlib import closing
 
 from harness.ops.metrics import port
 from harness.transport.pump import Pump
-from harness.worker.counters import WorkerCounts
+from harness.worker.reporting.counters import WorkerCounts
 from tests.rigs.proxy import Proxy
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until

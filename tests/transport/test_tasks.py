@@ -12,7 +12,7 @@ from kombu.pidbox import Mailbox
 from sqlalchemy.orm import Session
 
 from harness import NoRoute
-from harness.worker.queues import measure_queues
+from harness.worker.reporting.queues import measure_queues
 from tests.rigs.workers import ROOT, until
 from tests.transport.queues import SERIALIZERS
 from tests.transport.site import URL, Site, open_site

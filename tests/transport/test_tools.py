@@ -9,9 +9,9 @@ from urllib.error import HTTPError
 import pytest
 
 from harness.core.errors import NotWaiting
-from harness.core.state import STATES
 from harness.ops.jobs.cancel import cancel_waiting
 from harness.ops.metrics.queries import oldest_job
+from harness.outcomes.state import STATES
 from harness.store.waiting import JobFilter
 from tests.canvas.django_results_worker import DjangoResultsWorker
 from tests.dev.running import running, send

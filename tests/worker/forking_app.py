@@ -23,7 +23,7 @@ audit.propagate = False
 audit.addHandler(logging.FileHandler(FOLDER / "audit"))
 sys.path.append(str(FOLDER))
 if "GIVE_UP_AFTER" in os.environ:
-    from harness.worker import inherited_locks
+    from harness.worker.pool import inherited_locks
 
     inherited_locks.GIVE_UP_AFTER = float(os.environ["GIVE_UP_AFTER"])
 

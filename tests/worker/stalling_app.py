@@ -8,7 +8,7 @@ from celery import Celery
 from celery.worker.control import control_command
 
 from harness import Harness
-from harness.worker import activity
+from harness.worker.reporting import activity
 
 activity.STALLED_AFTER = 3.0
 activity.REPORT_EVERY = 0.5

@@ -2,7 +2,7 @@
 
 import os
 
-from harness.worker import activity
+from harness.worker.reporting import activity
 from tests.rigs.apps.specification import app
 
 __all__ = ["app"]

@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.ops.maintenance.actions import run_prune
+from harness.ops.periodic.actions import run_prune
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
 pytestmark = pytest.mark.usefixtures("odd_jobs")

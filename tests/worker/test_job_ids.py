@@ -7,11 +7,11 @@ import pytest
 from celery import chain, group
 
 from harness import Harness, Job
-from harness.core.failure import Failure, Kind
+from harness.arguments.message import Message, job_key
 from harness.core.job_ids import list_forms
-from harness.core.message import Message, job_key
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
+from harness.failures.failure import Failure, Kind
 from harness.ops.letters.edit import edit
 from harness.store.inbox import Arrival
 from tests.rigs.specification import broker_url, sender, worker

@@ -16,7 +16,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.ops.letters.replay import replay_many
+from harness.maintenance.replay import replay_many
 from harness.store import inbox as codec
 from harness.store.store import Store
 from tests.conftest import BROKERS

@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from harness.worker.prefork import detect_dead_processes
+from harness.worker.pool.prefork import detect_dead_processes
 from tests.rigs.workers import State, Worker, until
 
 DEAD = [

@@ -11,8 +11,8 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.core.message import Message
-from harness.ops.letters.replay import replay_many
+from harness.arguments.message import Message
+from harness.maintenance.replay import replay_many
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from harness.worker.sidecars.relay import build_relay

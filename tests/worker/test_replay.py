@@ -11,10 +11,10 @@ from pydantic import PositiveInt
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job
+from harness.maintenance.replay import replay
 from harness.ops.letters.bulk import confirm
 from harness.ops.letters.bulk_queries import ActState, BulkQueries, BulkRequest
 from harness.ops.letters.edit import edit
-from harness.ops.letters.replay import replay
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")

@@ -7,11 +7,11 @@ from celery import Celery
 from sqlalchemy import create_engine, text
 
 from harness import Harness
+from harness.arguments.message import Message
 from harness.brokers.messages import BrokerMessage
 from harness.core.ids import uuid7
-from harness.core.message import Message
 from harness.db.urls import with_driver
-from harness.worker.child import Reply, trace_job
+from harness.worker.pool.child import Reply, trace_job
 from tests.rigs.servers import Postgres
 from tests.rigs.statement_log import SEEN, app, logging_postgres, statements
 

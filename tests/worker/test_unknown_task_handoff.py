@@ -10,8 +10,8 @@ from celery import Celery
 from kombu import Queue
 
 from harness import Harness
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.message import Message
+from harness.arguments.message import Message
+from harness.failures.failure import Failure, Kind, Reason
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
 from harness.worker.sidecars.relay import build_relay

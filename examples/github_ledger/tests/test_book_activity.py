@@ -10,8 +10,8 @@ from sqlalchemy.orm import Session
 from examples.github_ledger import app as ledger
 from examples.github_ledger.app import book_activity, receive
 from examples.github_ledger.ledger import Account, Entry, open_account
-from harness.core.failure import Reason
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate
+from harness.failures.failure import Reason
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate
 from harness.testing.clock import delays, steady_jitter
 from harness.testing.jobs import Jobs
 

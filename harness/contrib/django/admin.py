@@ -22,7 +22,7 @@ from django.views.decorators.http import require_POST
 from harness.contrib.django.models import DeadLetter
 from harness.contrib.django.project import get_harness
 from harness.core.errors import ConfigError, HarnessError, Refused
-from harness.core.failure import Reason
+from harness.failures.failure import Reason
 from harness.runtime import Runtime
 
 if TYPE_CHECKING:
@@ -171,7 +171,7 @@ class DeadLetterAdmin(admin.ModelAdmin):
     def _bulk(self, request: Any, service: Admin) -> Any:
         """Ask for confirmation, then start a bulk operation on every pending dead letter that matches the filter."""
         from harness.contrib.django.forms import BulkForm, FilterForm
-        from harness.core.reasons import get_bulk_exclusions
+        from harness.failures.reasons import get_bulk_exclusions
         from harness.ops.access.identity import Permission
         from harness.ops.letters.bulk import MAX_BULK
         from harness.ops.letters.bulk_queries import BulkRequest

@@ -24,13 +24,13 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
+from harness.arguments.hints import read_signature
 from harness.brokers.literals import escape_markers
 from harness.brokers.messages import serves_highest_first
 from harness.brokers.postgresql import get_priority_order, is_postgresql
 from harness.contrib.django import task_results
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import ConfigError
-from harness.core.hints import read_signature
 from harness.core.ids import uuid7
 from harness.delivery.job import Job
 from harness.jobs.invocation import CURRENT_INVOCATION, is_decorated

@@ -4,9 +4,9 @@ from typing import Any
 
 from django import forms
 
-from harness.core.failure import Reason
-from harness.core.state import DEAD_LETTER_STATUSES
+from harness.failures.failure import Reason
 from harness.ops.letters.bulk import MAX_BULK
+from harness.outcomes.state import DEAD_LETTER_STATUSES
 from harness.store.dead_letter_search import Filter
 
 MAX_ID = 2**63 - 1

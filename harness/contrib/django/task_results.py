@@ -20,12 +20,12 @@ from django.utils.module_loading import import_string
 from harness.app import Harness
 from harness.brokers.messages import decode_arguments
 from harness.contrib.django.project import get_alias
-from harness.core.failure_records import PartialFailure
-from harness.core.state import JobState
-from harness.core.status import JobStatus
 from harness.db.errors import DatabaseUnavailable
+from harness.failures.failure_records import PartialFailure
 from harness.features.status.queries import Statuses
-from harness.jobs.caller import execute
+from harness.jobs.send.caller import execute
+from harness.outcomes.state import JobState
+from harness.outcomes.status import JobStatus
 from harness.store.fence import Key
 from harness.store.inbox import load_message
 

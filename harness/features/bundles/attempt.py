@@ -12,21 +12,21 @@ from typing import NamedTuple
 
 from sqlalchemy.exc import DBAPIError
 
-from harness.core.admission import NextStep, Stored, admit, removes_row
 from harness.core.errors import TransactionRefused
 from harness.core.failpoints import failpoint
-from harness.core.outcome import Times
 from harness.core.text import type_name
-from harness.db.encoding import escaping
+from harness.db.charsets.encoding import escaping
 from harness.db.errors import DatabaseUnavailable, ErrorKind
+from harness.delivery.admission import NextStep, Stored, admit, removes_row
+from harness.delivery.after_commit.callback_claims import CallbackClaim
+from harness.delivery.after_commit.callback_failures import record_callback_failure
 from harness.delivery.attempt import explain_error
-from harness.delivery.callback_claims import CallbackClaim
-from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.context import Context, Failed, Handler
 from harness.delivery.hashed_ids import inherit_hashed_fences
 from harness.delivery.job import Job, build_job
 from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.features.bundles.queries import delete_rows, keep_results, lock_new_rows
+from harness.outcomes.outcome import Times
 from harness.transaction.types import Committed, TransactionOptions
 
 log = logging.getLogger("harness")

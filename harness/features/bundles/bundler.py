@@ -27,10 +27,10 @@ from harness.features.bundles.child import START_WINDOW, run_bundle
 from harness.features.bundles.prefetch import UNKNOWN, Prefetch
 from harness.features.bundles.progress import BundleProgress
 from harness.runtime import Runtime
-from harness.worker.child import Reply
 from harness.worker.extensions import Dispatcher
-from harness.worker.prefork import feed_idle_processes
-from harness.worker.recorder import has_slots
+from harness.worker.pool.child import Reply
+from harness.worker.pool.prefork import feed_idle_processes
+from harness.worker.pool.recorder import has_slots
 from harness.worker.request import JobRequest, drop_late_soft_limit, is_requested, kill
 
 log = logging.getLogger("harness")

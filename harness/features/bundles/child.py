@@ -10,7 +10,7 @@ from harness.delivery.leases import HANDOVER
 from harness.features.bundles.progress import BundleProgress
 from harness.features.bundles.recycling import QUOTA
 from harness.features.bundles.shared_transaction import run_shared
-from harness.worker.child import JobCall, Reply, load_job, run_job
+from harness.worker.pool.child import JobCall, Reply, load_job, run_job
 
 #: Seconds after a bundle's start within which its jobs may start. Its time limits are extended by this much.
 START_WINDOW = 0.25

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from sqlalchemy.orm import Session
 
-from harness.db.direct import first_row
+from harness.db.dbapi.direct import first_row
 from harness.store.store import Store
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from celery import signals
 
-from harness.observe import get_sentry_client
+from harness.observe.reports import get_sentry_client
 
 #: Celery's and the harness's own receivers do not affect what a handler writes.
 ALWAYS_PASSIVE = ("celery", "harness")

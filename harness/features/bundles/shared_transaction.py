@@ -17,19 +17,19 @@ from celery._state import _task_stack
 from celery.app.task import Context
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Failure
-from harness.core.outcome import Completed
 from harness.delivery.context import Handler
 from harness.delivery.job import Batch, Job, build_job
+from harness.failures.failure import Failure
 from harness.features.bundles.attempt import BundleCallbacks, BundleResult, Member, SharedAttempt, Sharing, can_share
 from harness.features.bundles.progress import BundleProgress
 from harness.features.bundles.receivers import find_active_receiver
 from harness.jobs.task import JobTask
+from harness.outcomes.outcome import Completed
 from harness.runtime import Runtime
 from harness.transaction.transaction import CURRENT
-from harness.worker.child import CurrentDelivery, JobCall, Reply, get_enforced_limit, load_job
-from harness.worker.hooks import pool_is_ending
-from harness.worker.sentry_scope import SavedScope
+from harness.worker.pool.child import CurrentDelivery, JobCall, Reply, get_enforced_limit, load_job
+from harness.worker.pool.hooks import pool_is_ending
+from harness.worker.pool.sentry_scope import SavedScope
 
 log = logging.getLogger("harness")
 

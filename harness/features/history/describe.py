@@ -11,11 +11,11 @@ from functools import lru_cache
 from itertools import chain, islice, repeat
 from typing import Any, NamedTuple
 
+from harness.arguments.message import Message, build_view, job_key, jsonable, load_call
+from harness.arguments.redaction import KNOWN_TOKEN, is_credential, mask_by_hint, mask_by_name, mask_headers
+from harness.arguments.reprs import parse_repr
 from harness.brokers.messages import QUEUED_AT, SENT_AT, TENANT
 from harness.brokers.workflows import get_payload, read_workflow
-from harness.core.message import Message, build_view, job_key, jsonable, load_call
-from harness.core.redaction import KNOWN_TOKEN, is_credential, mask_by_hint, mask_by_name, mask_headers
-from harness.core.reprs import parse_repr
 from harness.core.task_names import matches
 from harness.core.text import bounded, clean
 from harness.features.history.identifiers import OTHER_ENTRIES, Identifiers, describe_type
@@ -23,8 +23,8 @@ from harness.features.history.search import unwrap
 from harness.features.history.values import StoredRun, has_placeholder
 from harness.jobs.masking import MAP_ITEMS, Masker, get_signature, is_call, may_be_encrypted
 from harness.runtime import Runtime
+from harness.worker.reporting.runs import FinishedRun, RunError
 from harness.worker.request import read_message
-from harness.worker.runs import FinishedRun, RunError
 
 #: A longer argument is left out whole, because cutting it could split a secret from what identifies it.
 MAX_ARGUMENT_LENGTH = 2000

@@ -8,8 +8,8 @@ from functools import lru_cache, partial
 from typing import Any
 from uuid import UUID
 
-from harness.core.redaction import MASK, to_snake_case
-from harness.core.reprs import Repr
+from harness.arguments.redaction import MASK, to_snake_case
+from harness.arguments.reprs import Repr
 from harness.features.history.values import is_placeholder
 from harness.jobs.masking import is_call
 

@@ -1,7 +1,7 @@
 """Prune the run history."""
 
-from harness.core.outcome import Pruned
 from harness.features.history.queries import RunBatches
+from harness.outcomes.outcome import Pruned
 from harness.runtime import Runtime
 
 #: Batches that one transaction deletes.

@@ -16,7 +16,7 @@ from harness.features.history.describe import MAX_ARGUMENT_LENGTH, MAX_ARGUMENTS
 from harness.features.history.queries import RunBatches
 from harness.features.history.values import StoredRun
 from harness.runtime import Runtime
-from harness.worker.runs import FinishedRun, notify
+from harness.worker.reporting.runs import FinishedRun, notify
 
 log = logging.getLogger("harness")
 

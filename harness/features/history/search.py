@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
 
+from harness.arguments.redaction import MASK
 from harness.core.errors import UsageError
-from harness.core.redaction import MASK
 
 #: Values up to this length, such as 1 or 50, occur under many names, so they also get a key with their name.
 SHORT_VALUE = 3

@@ -8,7 +8,7 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple
 
-from harness.core.redaction import list_scalars
+from harness.arguments.redaction import list_scalars
 from harness.features.history.search import (
     ID_NAMES,
     PLACEHOLDER,

@@ -10,8 +10,8 @@ from os import dup
 from sqlalchemy import Connection
 from sqlalchemy.util import greenlet_spawn
 
-from harness.db.drivers import get_descriptor, is_asyncpg, unwrap
-from harness.db.event_loop import JobLoop
+from harness.db.dbapi.drivers import get_descriptor, is_asyncpg, unwrap
+from harness.db.pooling.event_loop import JobLoop
 
 #: Seconds to wait for an event loop that another thread runs.
 _LOOP_TIMEOUT = 10.0

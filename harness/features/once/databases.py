@@ -19,9 +19,9 @@ from harness.core.callables import require_value
 from harness.core.errors import ConfigError, HarnessError, TablesUnusable
 from harness.core.text import masked, safe_str, type_name, with_app
 from harness.db.database import Database
-from harness.db.deadlines import TIMEOUT
 from harness.db.errors import DatabaseUnavailable
 from harness.db.other_databases import check_references, get_django_alias
+from harness.db.timeouts.deadlines import TIMEOUT
 from harness.db.urls import DRIVERS, with_driver
 from harness.features.once.queries import OnceFences, get_scope
 from harness.schema import capabilities

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import BigInteger, Connection, Row, bindparam, exists, select, text
 from sqlalchemy.orm import Session
 
-from harness.core.reasons import tracked_consumer
+from harness.failures.reasons import tracked_consumer
 from harness.schema import capabilities
 from harness.schema.tables import IN_OUTBOX, OUTBOX_ID, TASK_ID_KEY, Tables, outbox_service
 from harness.store.enqueue import Statement, with_texts

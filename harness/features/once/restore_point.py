@@ -13,7 +13,7 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import Session, make_transient
 from sqlalchemy.orm.attributes import instance_state
 
-from harness.db.drivers import TxStatus, get_status
+from harness.db.dbapi.drivers import TxStatus, get_status
 from harness.features.once.origins import find_foreign_origin, list_open_sessions
 from harness.transaction.other_sessions import has_changes
 

@@ -7,7 +7,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from harness.core.errors import TablesUnusable
-from harness.db.resuming import wait_for_resume
+from harness.db.timeouts.resuming import wait_for_resume
 from harness.db.vendors import require_postgresql
 from harness.features.once.databases import OnceDatabase, OnceDatabases
 from harness.schema import capabilities

@@ -16,14 +16,13 @@ from sqlalchemy.orm import Session
 from harness.brokers.messages import SENT_AT, BrokerMessage, build_delivery, parse_timestamp
 from harness.core.errors import HarnessError, TablesUnusable, Unrecorded
 from harness.core.failpoints import failpoint
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.outcome import Completed, Dead, JobEvent, MessageDuplicate, MessageReceived
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, break_cycles, is_lock_timeout, sqlstate
 from harness.delivery.conflicts import conflict_failure
 from harness.delivery.context import Context, HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
+from harness.failures.failure import Failure, Kind, Reason
 from harness.features.sources.incoming import Received, ReceiveState, known_state, receive_steps
 from harness.features.sources.subscription import (
     STORE_PAUSE,
@@ -33,8 +32,9 @@ from harness.features.sources.subscription import (
     Subscription,
     read_message,
 )
-from harness.jobs.caller import run_steps
-from harness.observe import build_event
+from harness.jobs.send.caller import run_steps
+from harness.observe.reports import build_event
+from harness.outcomes.outcome import Completed, Dead, JobEvent, MessageDuplicate, MessageReceived
 from harness.runtime import Runtime
 from harness.store.enqueue import Entry
 from harness.store.fence import Key

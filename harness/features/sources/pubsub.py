@@ -14,9 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from harness.arguments.message import Message
 from harness.brokers.messages import ORDERING_KEY, BrokerMessage
 from harness.core.errors import ConfigError, HarnessError, UsageError
-from harness.core.message import Message
 from harness.features.sources.subscription import (
     MAX_HELD_BYTES,
     HeldMessage,

@@ -10,8 +10,8 @@ from typing import Any, cast
 from sqlalchemy import CursorResult, text
 from sqlalchemy.orm import Session
 
-from harness.core.message import Message
-from harness.core.state import JobState
+from harness.arguments.message import Message
+from harness.outcomes.state import JobState
 from harness.schema.tables import Tables
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import Key

@@ -13,9 +13,9 @@ from functools import reduce
 from typing import Any, Literal
 from urllib.parse import parse_qs, unquote
 
+from harness.arguments.message import job_key
 from harness.core.callables import reject_async, require_value
 from harness.core.errors import HarnessError, UsageError
-from harness.core.message import job_key
 from harness.features.sources.incoming import Incoming
 
 FORM = "application/x-www-form-urlencoded"

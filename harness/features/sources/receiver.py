@@ -15,7 +15,7 @@ from harness.features.sources.queues import QueueSubscription
 from harness.features.sources.source import chosen_sources
 from harness.features.sources.subscription import Source, Subscription, worker_name
 from harness.runtime import Runtime
-from harness.store.heartbeats import RECEIVER, HeartbeatSender, receiver_name
+from harness.store.monitoring.heartbeats import RECEIVER, HeartbeatSender, receiver_name
 from harness.worker.sidecars.process import stop_on_signals
 from harness.worker.sidecars.relay import identify_broker
 

@@ -17,13 +17,12 @@ from redis import Redis
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
+from harness.arguments.message import Message
 from harness.brokers.messages import BrokerMessage
 from harness.core.callables import reject_async, require_value
 from harness.core.errors import UsageError
-from harness.core.failure import Failure, Kind
-from harness.core.message import Message
-from harness.core.outcome import JobDead, Reclaimed
 from harness.core.text import masked
+from harness.failures.failure import Failure, Kind
 from harness.features.sources.subscription import (
     Backlog,
     HeldMessage,
@@ -34,6 +33,7 @@ from harness.features.sources.subscription import (
     remaining_bytes,
     unreadable,
 )
+from harness.outcomes.outcome import JobDead, Reclaimed
 from harness.runtime import Runtime
 
 log = logging.getLogger("harness")

@@ -22,8 +22,8 @@ from harness.features.sources.incoming import Incoming, incoming_entry, receive_
 from harness.features.sources.queues import NO_STREAMS, OtherBroker
 from harness.features.sources.readers import Fields
 from harness.features.sources.subscription import Origin, Reader, Source, check_exclusive
-from harness.jobs.caller import is_async, run_async, run_steps
-from harness.jobs.entry import not_a_job
+from harness.jobs.send.caller import is_async, run_async, run_steps
+from harness.jobs.send.entry import not_a_job
 from harness.jobs.task import JobTask
 from harness.runtime import Runtime
 

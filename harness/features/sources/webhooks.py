@@ -12,13 +12,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
+from harness.arguments.message import Message
+from harness.arguments.redaction import CREDENTIAL_HEADER
 from harness.brokers.compression import TooLarge, unpack
 from harness.brokers.messages import BrokerMessage
 from harness.core.callables import reject_async, require_value
 from harness.core.errors import UsageError
 from harness.core.forks import after_fork, detect_fork
-from harness.core.message import Message
-from harness.core.redaction import CREDENTIAL_HEADER
 from harness.core.text import bounded
 from harness.features.sources.intake import Intake, should_log
 from harness.features.sources.readers import FORM, CloudEvents, Delivered, Unreadable, Where, media_type, value_at

@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Any
 
-from harness.core import marks
+from harness.arguments import marks
 from harness.features.status.step import StatusStep
 from harness.jobs.options.option import Definition, NewOption, warn_once
 

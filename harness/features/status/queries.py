@@ -1,7 +1,7 @@
 """SQL for a job's progress and outcome row, and for reading its status.
 
 `job_progress` is written before the job's transaction, beside it and with its outcome. `job_outcomes` is written in
-that transaction, and also holds the job's cancellation (see `harness.store.stop_requests`).
+that transaction, and also holds the job's cancellation (see `harness.store.running.stop_requests`).
 """
 
 from collections.abc import Sequence
@@ -11,12 +11,12 @@ from typing import NamedTuple
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.core.status import Progress
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
+from harness.outcomes.status import Progress
 from harness.schema import capabilities
 from harness.store.enqueue import Statement
 from harness.store.fence import Key
-from harness.store.stop_requests import JOB, JobColumns, StopRequest, StopRequests, to_request
+from harness.store.running.stop_requests import JOB, JobColumns, StopRequest, StopRequests, to_request
 
 _PRIVILEGES = "SELECT, INSERT, UPDATE, DELETE"
 #: Makes a transaction give way to any other, and skip the wait for the WAL flush.

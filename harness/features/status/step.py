@@ -5,18 +5,18 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Reason
-from harness.core.outcome import Completed, Outcome
-from harness.core.status import Progress, build_cancellation_failure
-from harness.core.validation import Arguments
-from harness.db.direct import DirectSql
+from harness.arguments.validation import Arguments
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.context import Context, Failed
 from harness.delivery.progress import REPORTERS, Reporter
 from harness.delivery.steps import OptionStep
+from harness.failures.failure import Reason
 from harness.features.status.queries import Start, Statuses
+from harness.outcomes.outcome import Completed, Outcome
+from harness.outcomes.status import Progress, build_cancellation_failure
 from harness.store.fence import Key
-from harness.store.holders import RUN
-from harness.store.stop_requests import JobColumns, StopRequest
+from harness.store.leases.holders import RUN
+from harness.store.running.stop_requests import JobColumns, StopRequest
 
 #: The retry decision replaces its message with that of the cancellation.
 _CANCELLED = Failed(build_cancellation_failure(""), final=Reason.revoked)

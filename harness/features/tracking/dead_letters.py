@@ -13,14 +13,14 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from harness.brokers.messages import BrokerMessage, build_delivery
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.failure_records import FailureRecord
-from harness.core.outcome import Dead, JobDead, JobEvent
-from harness.core.reasons import FAILED_CHORD, IS_EXPECTED, VANISHED, tracked_consumer
 from harness.delivery.protocol import WAIT_MS, lock_fence
+from harness.failures.failure import Failure, Kind, Reason
+from harness.failures.failure_records import FailureRecord
+from harness.failures.reasons import FAILED_CHORD, IS_EXPECTED, VANISHED, tracked_consumer
 from harness.features.tracking.queries import Run, TrackedTasks
 from harness.features.tracking.swallowed import Swallowed
-from harness.observe import build_event
+from harness.observe.reports import build_event
+from harness.outcomes.outcome import Dead, JobDead, JobEvent
 from harness.store.audit import Action
 from harness.store.dead_letter_search import Filter
 from harness.store.dead_letters import DeadLetter, is_withdrawn

@@ -6,14 +6,14 @@ from datetime import datetime
 
 from sqlalchemy.orm import Session
 
-from harness.core.counts import RunCounts
-from harness.core.failure import Failure, Kind
-from harness.core.reasons import VANISHED
 from harness.db.database import Database
+from harness.failures.failure import Failure, Kind
+from harness.failures.reasons import VANISHED
 from harness.features.tracking.dead_letters import find_dead_letters, record_failure
 from harness.features.tracking.queries import Run, TrackedTasks
+from harness.outcomes.counts import RunCounts
 from harness.runtime import Runtime
-from harness.store.run_counts import SUBJECTS, WRITE, CountQueries
+from harness.store.monitoring.run_counts import SUBJECTS, WRITE, CountQueries
 from harness.store.store import Store
 
 #: Called in the transaction that writes a lost run's dead letter.

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from functools import cache
 from types import CodeType, FrameType
 
-from harness.core.frames import is_application_file
+from harness.failures.frames import is_application_file
 
 
 class Role(Enum):

@@ -13,11 +13,11 @@ from typing import Any
 from celery import Task, states
 from celery.exceptions import Ignore
 
-from harness.core.failure import MESSAGE_BYTES
-from harness.core.hints import read_signature
+from harness.arguments.hints import read_signature
 from harness.core.text import bounded, class_name, safe_str, type_name
 from harness.delivery.last_progress import LAST_PROGRESS
-from harness.worker.runs import RunError
+from harness.failures.failure import MESSAGE_BYTES
+from harness.worker.reporting.runs import RunError
 
 #: The attribute that holds the error, on the task's context and then on its `Ignore`.
 _STATED = "harness_stated_error"

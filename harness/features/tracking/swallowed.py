@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 from celery import Celery
 from kombu.serialization import dumps, prepare_accept_content, registry
 
+from harness.arguments.message import Message
 from harness.brokers.messages import as_bytes, decode_payload
 from harness.canvas.redis_results import PLAIN_TASK_WRAPPERS
-from harness.core.failure import Failure, Kind, classify
-from harness.core.message import Message
+from harness.failures.failure import Failure, Kind, classify
 from harness.features.tracking.logged import ErrorLog
 
 #: The header that holds the ID of a task that has already returned. Celery copies it to retries.

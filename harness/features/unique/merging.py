@@ -5,10 +5,10 @@ from typing import NamedTuple
 
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Kind
-from harness.core.message import MessageChanges
-from harness.db.direct import DirectSql
+from harness.arguments.message import MessageChanges
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.retry_decision import get_backoff_left, move_failures
+from harness.failures.failure import Kind
 from harness.features.unique.queries import Line, UniqueJobs, WaitingJob
 from harness.store.store import Store
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
-from harness.core.failure_records import FailureRecord
+from harness.failures.failure_records import FailureRecord
 from harness.schema import capabilities
 from harness.schema.relay_error import IN_FLIGHT
 from harness.schema.tables import ALL_TENANTS, Tables, Tenants

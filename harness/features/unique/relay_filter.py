@@ -3,13 +3,13 @@
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.types import JobSpec
 from harness.features.unique.merging import Merger
 from harness.features.unique.queries import Line, UniqueJobs
 from harness.features.unique.step import UniqueStep, build_send
 from harness.relay.prefilter import RelayFilter, UnsentJob
-from harness.store.locks import take_lock
+from harness.store.leases.locks import take_lock
 
 #: Milliseconds for which the relay waits for a row lock.
 LOCK_WAIT_MS = 250

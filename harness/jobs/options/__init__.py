@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery import Task
 
+from harness.arguments.validation import Signature
 from harness.core.callables import requiring_value
 from harness.core.errors import UsageError
-from harness.core.validation import Signature
 from harness.delivery.types import JobSpec
 from harness.jobs.options.arguments import INJECT_INTO_CALL, VALIDATE
 from harness.jobs.options.atomic import ATOMIC

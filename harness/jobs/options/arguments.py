@@ -1,7 +1,7 @@
 """`validate=` and `inject_into_call=`: how arguments reach the handler."""
 
+from harness.arguments.hints import read_signature
 from harness.core.errors import UsageError
-from harness.core.hints import read_signature
 from harness.jobs.options.option import Definition, Option, no_fields
 from harness.jobs.options.values import Flag
 

@@ -7,8 +7,8 @@ from celery.exceptions import Ignore, MaxRetriesExceededError
 from pydantic import Field
 
 from harness.core.errors import Cancelled, ConfigError, NotReady, Permanent, RetryLater, SignatureError
-from harness.core.failure import ErrorMatchers, Kind, classify, is_among
 from harness.delivery.types import External
+from harness.failures.failure import ErrorMatchers, Kind, classify, is_among
 from harness.jobs.options.option import Definition, Option, no_fields
 from harness.jobs.options.values import ERRORS, Errors, reject_async_predicates
 from harness.transaction.changes import MAX_LINKS

@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from harness.arguments.validation import Signature
 from harness.core.errors import UsageError
-from harness.core.validation import Signature
 from harness.jobs.options.keys import EXPECTED, KeyFunction, build_key_function, is_key_of, list_parameters
 from harness.jobs.options.option import UNSET, Definition, Option, is_plain_class
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from celery import Task
 
+from harness.arguments.validation import Signature
 from harness.core.errors import UsageError
-from harness.core.validation import Signature
 from harness.jobs.options.option import Option
 
 #: Minimum similarity to an option for a name to count as a typo.

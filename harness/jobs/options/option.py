@@ -9,9 +9,9 @@ from typing import Any
 from celery import Task
 from pydantic import TypeAdapter, ValidationError
 
+from harness.arguments.validation import Signature
 from harness.core.errors import UsageError
 from harness.core.text import safe_repr
-from harness.core.validation import Signature
 
 #: Returned by `Option.find` if the job does not set the option.
 UNSET: Any = object()

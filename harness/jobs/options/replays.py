@@ -5,9 +5,9 @@ from typing import Annotated
 
 from pydantic import Field, NonNegativeInt
 
+from harness.arguments.hints import read_signature
 from harness.core.callables import reject_async
 from harness.core.errors import UsageError
-from harness.core.hints import read_signature
 from harness.jobs.options.option import Definition, Option
 from harness.jobs.options.values import Function
 

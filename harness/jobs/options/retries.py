@@ -12,10 +12,10 @@ from tenacity import stop_after_attempt, stop_never
 
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import ConfigError, UsageError
-from harness.core.failure import ErrorMatchers, Failure, Kind, has_requested_retry, matches
-from harness.core.policy import Policy, backoff
 from harness.core.text import safe_repr
 from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
+from harness.failures.failure import ErrorMatchers, Failure, Kind, has_requested_retry, matches
+from harness.failures.policy import Policy, backoff
 from harness.jobs.options.option import Definition, Option, is_own_attribute, warn_once
 from harness.jobs.options.values import ERRORS, Errors, reject_async_predicates
 

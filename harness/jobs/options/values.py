@@ -6,8 +6,8 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BeforeValidator
 
 from harness.core.callables import reject_async
-from harness.core.failure import ErrorMatchers
 from harness.core.text import bounded
+from harness.failures.failure import ErrorMatchers
 
 #: Strings that spell a flag, as read from the environment. All but the empty one are true to Python.
 TRUE_WORDS = frozenset(("true", "t", "yes", "y", "on", "1"))

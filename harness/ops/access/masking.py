@@ -10,9 +10,9 @@ from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
+from harness.arguments.reprs import with_reprs
 from harness.core.errors import ConfigError
 from harness.core.forks import PerProcess
-from harness.core.reprs import with_reprs
 from harness.jobs.masking import Masker, without_values
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter

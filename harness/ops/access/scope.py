@@ -14,10 +14,10 @@ from sqlalchemy import insert, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.arguments.message import build_view
 from harness.core.errors import TablesUnusable
-from harness.core.message import build_view
 from harness.db.database import Database, enter_reconnecting
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import sqlstate
 from harness.ops.access.clearance import Clearance, JobData
 from harness.ops.access.identity import HIGHEST, Identity, Permission

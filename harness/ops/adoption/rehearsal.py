@@ -5,7 +5,7 @@ import sys
 from inspect import Parameter
 from typing import Any
 
-from harness.core.hints import read_signature
+from harness.arguments.hints import read_signature
 from harness.ops.adoption.profile import Profile
 from harness.ops.adoption.steps import calls_out
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from sqlalchemy import text
 
+from harness.maintenance.replay import check_reason
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.alerts.hung import HungJob, find_hung
@@ -16,7 +17,6 @@ from harness.ops.alerts.missed import WatchedEntries, WatchedEntry
 from harness.ops.alerts.queries import ALL, Alerts
 from harness.ops.errors import NotFound
 from harness.ops.letters.cause_queries import Causes
-from harness.ops.letters.replay import check_reason
 from harness.schema import capabilities
 from harness.store.audit import Action
 from harness.store.state import Classifier

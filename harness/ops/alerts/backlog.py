@@ -13,8 +13,8 @@ from harness.ops.alerts.explanations import find_causes
 from harness.ops.alerts.missed import WatchedEntries
 from harness.ops.alerts.queries import Alerts
 from harness.runtime import Runtime
-from harness.store.activity import Activity
-from harness.worker.queues import QueueState
+from harness.store.monitoring.activity import Activity
+from harness.worker.reporting.queues import QueueState
 
 #: Seconds for which a message must wait, or a run must occupy its process, to count as a delay.
 MIN_DELAY = 60.0

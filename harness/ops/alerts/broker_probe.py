@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 from harness.brokers.postgresql import is_postgresql
 from harness.core.tracers import untraced
 from harness.runtime import Runtime
-from harness.worker.queues import BROKER_TIMEOUT
+from harness.worker.reporting.queues import BROKER_TIMEOUT
 
 log = logging.getLogger("harness.alerts")
 

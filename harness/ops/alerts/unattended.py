@@ -12,8 +12,8 @@ from harness.core.text import pluralize
 from harness.ops.alerts.alert import Alert, AlertScope, build_url, format_pointer, get_stall_severity
 from harness.runtime import Runtime
 from harness.schema import capabilities
-from harness.store.activity import Activity
-from harness.worker.queues import QueueState, assess_queues, get_queue_names, measure_queues
+from harness.store.monitoring.activity import Activity
+from harness.worker.reporting.queues import QueueState, assess_queues, get_queue_names, measure_queues
 
 #: After a longer gap between two looks at a queue, a worker may have come and gone.
 MAX_GAP = timedelta(seconds=150)

@@ -14,15 +14,15 @@ from harness.brokers.outbox import UNROUTED
 from harness.brokers.postgresql import is_postgresql
 from harness.core.durations import format_duration
 from harness.core.text import pluralize
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.ops.alerts.alert import MAX_CAUSES, Alert, get_stall_severity
 from harness.relay.feeds import Feeds
 from harness.relay.ownership import build_claims
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import DUE, Tables, outbox_service
-from harness.store.heartbeats import RELAY, WATCH
-from harness.store.shared_counts import RowGroup, SharedCounts
+from harness.store.monitoring.heartbeats import RELAY, WATCH
+from harness.store.monitoring.shared_counts import RowGroup, SharedCounts
 from harness.store.state import ALIVE
 
 #: The prefix of these alerts' subjects.

@@ -7,15 +7,15 @@ from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from harness.core.message import Message
-from harness.core.reprs import display_view
+from harness.arguments.message import Message
+from harness.arguments.reprs import display_view
 from harness.jobs.masking import Masker
+from harness.maintenance.replay import check_reason
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_audit_entry, present_audit_entry
 from harness.ops.access.scope import Collaborator
 from harness.ops.audit import seals as audit_seals
 from harness.ops.errors import NotFound, requiring_audit
-from harness.ops.letters.replay import check_reason
 from harness.store.inbox import loads
 
 

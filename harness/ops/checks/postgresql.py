@@ -9,7 +9,7 @@ from sqlalchemy import AsyncAdaptedQueuePool, QueuePool
 from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import ConfigError
 from harness.core.text import with_dev_hint
-from harness.db.quota import SHARED_CONNECTIONS
+from harness.db.pooling.quota import SHARED_CONNECTIONS
 from harness.db.vendors import CITUS, CITUS_RISK
 from harness.features.sources.webhooks import Http
 from harness.jobs.activation import has_jobs

@@ -13,8 +13,8 @@ from pathlib import Path
 from celery.app.defaults import SETTING_KEYS
 
 from harness.core.conf import project_keys
-from harness.core.frames import is_application_file
 from harness.core.text import bounded
+from harness.failures.frames import is_application_file
 from harness.ops.alerts.expected import EXPECTED, get_declared_errors
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check

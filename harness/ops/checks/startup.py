@@ -7,7 +7,7 @@ from celery import bootsteps
 
 from harness.core.errors import ConfigError
 from harness.core.tracers import untraced
-from harness.db.silence import DETECTOR
+from harness.db.timeouts.silence import DETECTOR
 from harness.features.sources.source import chosen_sources
 from harness.ops.checks.facts import Facts, Options
 from harness.ops.checks.jobs import acknowledge_late

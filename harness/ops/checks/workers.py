@@ -9,7 +9,7 @@ from harness.brokers.postgresql import is_postgresql
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.runtime import JobBase
-from harness.store.heartbeats import BEAT, BEAT_ITSELF, RECEIVER, RELAY, WATCH, parse_receiver_name
+from harness.store.monitoring.heartbeats import BEAT, BEAT_ITSELF, RECEIVER, RELAY, WATCH, parse_receiver_name
 from harness.worker.consumer import Consumer
 
 _PICKLE = "application/x-python-serialize"

@@ -14,10 +14,10 @@ from harness.core.errors import HarnessError
 from harness.core.quoting import escape
 from harness.core.text import masked, summarize_error
 from harness.db.database import CONNECT_TIMEOUT, Database
-from harness.db.deadlines import time_limit
-from harness.db.drivers import read_encodings
+from harness.db.dbapi.drivers import read_encodings
 from harness.db.identity import Address, share_database
-from harness.db.resuming import wait_for_resume
+from harness.db.timeouts.deadlines import time_limit
+from harness.db.timeouts.resuming import wait_for_resume
 from harness.db.urls import replace_driver
 from harness.db.vendors import require_postgresql
 from harness.runtime import Runtime

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from harness.core.reasons import Advice
+from harness.failures.reasons import Advice
 
 TO_QUEUE = "the field “To queue”"
 #: How the pages name each option.

@@ -21,11 +21,13 @@ from harness.core.errors import HarnessError, InvalidPayload, NoSuchDeadLetter, 
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_unavailable, sqlstate
 from harness.ops.cache import QueryCache
-from harness.ops.console import access, api, bulk, limits_api, pages, runs_api, trends
-from harness.ops.console import jobs_api as steering
+from harness.ops.console import access, pages
+from harness.ops.console.endpoints import api, bulk, limits_api, runs_api
+from harness.ops.console.endpoints import jobs_api as steering
 from harness.ops.console.format import build_url
 from harness.ops.console.responses import HTMLResponse, JSONResponse
 from harness.ops.console.view import plain_page
+from harness.ops.console.views import trends
 from harness.ops.errors import AuditUnavailable, Forbidden, NotFound, QueueUnsearched, WorkflowId
 from harness.ops.metrics.collector import ServiceMetrics, exposition
 from harness.runtime import Runtime

@@ -23,11 +23,11 @@ from harness.core.errors import InvalidPayload, Refused, UsageError
 from harness.core.text import clean
 from harness.ops.access.queries import Requests
 from harness.ops.admin import Admin
-from harness.ops.console import forms, inbox, jobs, letters, limits, overview, system, trends, workers
 from harness.ops.console.access import SCRIPT_HEADER, CurrentAdmin, find_return_url
 from harness.ops.console.format import TimeFormatter, parse_zone
 from harness.ops.console.responses import HTMLResponse
 from harness.ops.console.view import Notice, Rendering, View
+from harness.ops.console.views import forms, inbox, jobs, letters, limits, overview, system, trends, workers
 from harness.ops.errors import NotFound
 
 router = APIRouter(include_in_schema=False)

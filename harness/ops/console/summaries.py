@@ -11,9 +11,10 @@ from markupsafe import Markup
 
 from harness.brokers.outbox import AHEAD_OF_ETA
 from harness.core.durations import format_duration, format_seconds
-from harness.core.failure import Reason
 from harness.core.ids import idempotency_key
-from harness.core.reasons import (
+from harness.core.text import pluralize
+from harness.failures.failure import Reason
+from harness.failures.reasons import (
     CHECK_BEFORE_REPLAY,
     FORGOTTEN_KEY,
     SELDOM_REPLAYED,
@@ -27,8 +28,6 @@ from harness.core.reasons import (
     is_tracked,
     means,
 )
-from harness.core.state import STATES, TIMED, Blocker, CurrentState, Wait
-from harness.core.text import pluralize
 from harness.ops.alerts.expected import is_routine
 from harness.ops.console.advice import name_fields
 from harness.ops.console.format import TimeFormatter, number
@@ -38,6 +37,7 @@ from harness.ops.jobs.unfinished import UnfinishedTask
 from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, Retries, State
 from harness.ops.records import Details, JobLife
+from harness.outcomes.state import STATES, TIMED, Blocker, CurrentState, Wait
 from harness.settings import Settings
 from harness.store.audit import Action
 from harness.store.dead_letters import is_withdrawn

@@ -7,13 +7,12 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
+from harness.arguments.masks import refuse_masks
+from harness.arguments.numbers import settle_numbers
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import Refused
-from harness.core.masks import refuse_masks
-from harness.core.numbers import settle_numbers
-from harness.core.outcome import Dead
-from harness.core.status import Cancellation
-from harness.jobs.enqueue import enqueue
+from harness.jobs.send.enqueue import enqueue
+from harness.maintenance.replay import check_reason
 from harness.ops.access.identity import Identity, Permission
 from harness.ops.access.scope import Collaborator, Scope, Then, noop
 from harness.ops.errors import Forbidden, NotFound, requiring_audit
@@ -22,7 +21,8 @@ from harness.ops.jobs.cancel import cancel_job, cancel_unless_started, cancel_wa
 from harness.ops.jobs.rescheduling import Rescheduled, reschedule
 from harness.ops.jobs.running import RunningJobs
 from harness.ops.jobs.terminate import terminate_job, terminate_task
-from harness.ops.letters.replay import check_reason
+from harness.outcomes.outcome import Dead
+from harness.outcomes.status import Cancellation
 from harness.runtime import is_job
 from harness.store.enqueue import Enqueued
 from harness.store.inbox import outside_consumer

@@ -12,28 +12,25 @@ from typing import Any
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.arguments.message import job_key
 from harness.brokers.capture import Captured
 from harness.brokers.messages import CANCELLED, BrokerMessage, build_delivery, decode_payload
 from harness.core.errors import JobBusy, NotWaiting, ReasonMissing, Refused
-from harness.core.failure import Reason
-from harness.core.message import job_key
-from harness.core.outcome import Dead, Events
 from harness.core.quoting import escape, quote_positional
-from harness.core.state import JobState
-from harness.core.status import Cancellation, JobStatus, build_cancellation_failure
 from harness.core.text import bounded
 from harness.db.database import Database
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import is_lock_timeout
 from harness.delivery.context import Context, Failed, Rollback
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.delivery.retry_decision import write_decision
 from harness.delivery.types import Delivery, Timeouts
+from harness.failures.failure import Reason
 from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
-from harness.jobs.caller import run_steps
-from harness.jobs.sending import insert_into_outbox
-from harness.observe import build_event, report
+from harness.jobs.send.caller import run_steps
+from harness.jobs.send.sending import insert_into_outbox
+from harness.observe.reports import build_event, report
 from harness.ops.jobs.status import (
     build_ambiguity_error,
     build_status,
@@ -42,13 +39,16 @@ from harness.ops.jobs.status import (
     read_rows,
     resolve_merged,
 )
+from harness.outcomes.outcome import Dead, Events
+from harness.outcomes.state import JobState
+from harness.outcomes.status import Cancellation, JobStatus, build_cancellation_failure
 from harness.relay.feeds import Feeds
 from harness.runtime import Runtime, is_job
 from harness.schema.tables import ALL_TENANTS, Tenants, is_outbox
 from harness.store.audit import Action
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import InboxRow, outside_consumer
-from harness.store.stop_requests import JobColumns, StopRequest
+from harness.store.running.stop_requests import JobColumns, StopRequest
 from harness.store.store import Store
 from harness.store.waiting import JobFilter
 

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import ReasonMissing, Refused, UsageError
 from harness.core.text import bounded
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.types import JobSpec
 from harness.features.limits.queries import LimitKeys, Override, build_key_name
 from harness.features.limits.step import collect_limits
@@ -19,7 +19,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import Forbidden, requiring_audit
 from harness.store.audit import Action
-from harness.store.holders import SLOT, is_shortened
+from harness.store.leases.holders import SLOT, is_shortened
 from harness.store.store import Store
 
 #: The most waiting jobs that a change wakes at once. The relay wakes the rest.

@@ -10,11 +10,10 @@ from functools import cached_property
 
 from sqlalchemy import select
 
-from harness.core.failure import Reason
-from harness.core.message import job_key
-from harness.core.reasons import is_tracked, tracked_consumer
-from harness.core.state import STATES, WAIT_NAMES
+from harness.arguments.message import job_key
 from harness.core.task_names import matches
+from harness.failures.failure import Reason
+from harness.failures.reasons import is_tracked, tracked_consumer
 from harness.features.history.values import RunFilter, looks_like_values
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Scope
@@ -25,6 +24,7 @@ from harness.ops.jobs.runs import MAX_RUNS, RunReader, RunRecord
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, steering_step
 from harness.ops.jobs.unfinished import UnfinishedTask, UnfinishedTasks
 from harness.ops.records import JobLife
+from harness.outcomes.state import STATES, WAIT_NAMES
 from harness.schema import capabilities
 from harness.schema.tables import PageCursor
 from harness.store.audit import Action

@@ -9,10 +9,9 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from harness.core.message import jsonable
-from harness.core.reasons import tracked_consumer
-from harness.core.redaction import mask_by_name
-from harness.core.state import Blocker, Wait
+from harness.arguments.message import jsonable
+from harness.arguments.redaction import mask_by_name
+from harness.failures.reasons import tracked_consumer
 from harness.features.sources.queries import ReceivedMessages
 from harness.jobs.masking import Masker, get_signature, has_error_text
 from harness.ops.access.identity import Permission
@@ -25,11 +24,12 @@ from harness.ops.jobs.status import find_statuses
 from harness.ops.jobs.timeline import STEERING, HistoryState, JobHistory, Step, explain_waits, histories, waiting
 from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.records import JobLife, Row
+from harness.outcomes.state import Blocker, Wait
 from harness.schema.tables import PageCursor
 from harness.store.dead_letter_search import Filter, Summary
 from harness.store.key_locks import HeldKey
 from harness.store.waiting import JobFilter, WaitCount
-from harness.worker.queues import get_caps
+from harness.worker.reporting.queues import get_caps
 
 _PRIVATE_FIELDS = (
     "job_id",

@@ -9,7 +9,7 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 
 from harness.core.errors import Refused
-from harness.core.status import Frame
+from harness.outcomes.status import Frame
 from harness.runtime import Runtime
 
 #: Seconds to wait for replies to each request. It is repeated, because a blocked worker takes a moment to listen.

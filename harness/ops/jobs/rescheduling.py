@@ -13,8 +13,8 @@ from sqlalchemy import func, insert, select
 from sqlalchemy.orm import Session
 
 from harness.brokers.messages import decode_payload, parse_timestamp
-from harness.core.state import Wait
 from harness.core.text import pluralize
+from harness.outcomes.state import Wait
 from harness.runtime import Runtime
 from harness.store.audit import Action
 from harness.store.pauses import Pause, What

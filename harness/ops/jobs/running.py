@@ -14,23 +14,23 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
+from harness.arguments.redaction import mask_text
 from harness.brokers.messages import TENANT, header_string
 from harness.core.errors import Refused
-from harness.core.redaction import mask_text
-from harness.core.state import JobState
-from harness.core.status import Progress
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
 from harness.ops.jobs.remote import SILENCE, ActiveRun, find_active
 from harness.ops.jobs.silent import read_last_reported
 from harness.ops.jobs.status import find_statuses
+from harness.outcomes.state import JobState
+from harness.outcomes.status import Progress
 from harness.runtime import is_job
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
-from harness.store.activity import Activity
-from harness.store.holders import RUN
 from harness.store.inbox import loads
+from harness.store.leases.holders import RUN
+from harness.store.monitoring.activity import Activity
 
 #: Maximum number of rows read from each table.
 MAX_RUNNING = 5000

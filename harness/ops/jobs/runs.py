@@ -15,9 +15,9 @@ from typing import Annotated, Any
 from pydantic import Field
 from sqlalchemy.orm import Session
 
+from harness.arguments.masks import find_masks
+from harness.arguments.message import job_key
 from harness.core.errors import TablesUnusable
-from harness.core.masks import find_masks
-from harness.core.message import job_key
 from harness.features.history.queries import CHUNK, Found, PrefixTooCostly, RunBatches
 from harness.features.history.search import SearchRejected
 from harness.features.history.values import INDEXED_PREFIX, MAX_NESTED, RunFilter, has_placeholder, may_be_prefix

@@ -8,15 +8,15 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from harness.core.errors import TablesUnusable
-from harness.core.reasons import tracked_consumer
-from harness.core.state import JobState, Wait
+from harness.failures.reasons import tracked_consumer
 from harness.features.history.values import RunFilter
 from harness.ops.access.identity import Identity
 from harness.ops.access.scope import Scope
 from harness.ops.errors import QueryTimeout
 from harness.ops.jobs.runs import RunReader, RunRecord
 from harness.ops.jobs.workers import LISTED_FOR
-from harness.store.activity import Activity
+from harness.outcomes.state import JobState, Wait
+from harness.store.monitoring.activity import Activity
 from harness.store.state import ALIVE, Classifier, load_state
 
 #: How much older than its report a worker's snapshot may be.

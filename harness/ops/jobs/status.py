@@ -6,16 +6,16 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.arguments.message import job_key
 from harness.canvas.step import first_result
 from harness.core.errors import UsageError
-from harness.core.message import job_key
-from harness.core.reasons import count_attempts
-from harness.core.state import WAIT_NAMES, CurrentState, JobState, Wait
-from harness.core.status import JobStatus, Progress
 from harness.db.database import call_reconnecting
+from harness.failures.reasons import count_attempts
 from harness.features.status.queries import STATUS_COLUMNS
 from harness.features.unique.queries import Merged, UniqueJobs
-from harness.jobs.caller import execute
+from harness.jobs.send.caller import execute
+from harness.outcomes.state import WAIT_NAMES, CurrentState, JobState, Wait
+from harness.outcomes.status import JobStatus, Progress
 from harness.runtime import Runtime
 from harness.schema.tables import ALL_TENANTS, Tenants, tables_of
 from harness.store.enqueue import Statement

@@ -19,21 +19,21 @@ from harness.core.errors import ReasonMissing, Refused, TablesUnusable
 from harness.core.ids import uuid7
 from harness.core.lists import read_strings
 from harness.core.task_names import ALERT, SEAL
-from harness.core.totals import BEAT_ENTRY, RUN_NOW
-from harness.jobs.enqueue import enqueue
+from harness.jobs.send.enqueue import enqueue
 from harness.ops.alerts.missed import WatchedEntries
 from harness.ops.jobs.cancel import cancel_waiting
 from harness.ops.jobs.rescheduling import reschedule
 from harness.ops.jobs.schedule import describe, read_declared, read_stored
+from harness.outcomes.totals import BEAT_ENTRY, RUN_NOW
 from harness.runtime import Runtime, is_job
 from harness.schema.capabilities import GRANT_ADVICE
 from harness.schema.tables import ALL_TENANTS, Tenants
-from harness.store.activity import Activity
 from harness.store.audit import Action
-from harness.store.heartbeats import BEAT, WATCH
+from harness.store.monitoring.activity import Activity
+from harness.store.monitoring.heartbeats import BEAT, WATCH
 from harness.store.pauses import RATE, Pause, What, scoped_name
 from harness.store.waiting import JobFilter
-from harness.worker.queues import get_queue_names
+from harness.worker.reporting.queues import get_queue_names
 
 #: Maximum number of active pauses. Every worker keeps them in memory.
 MAX_PAUSES = 200

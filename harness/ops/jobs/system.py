@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.outbox import EVENT, UNROUTED
 from harness.brokers.postgresql import is_postgresql
-from harness.core.failure import Reason
+from harness.failures.failure import Reason
 from harness.features.tracking.queries import TrackedTasks
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
@@ -23,11 +23,11 @@ from harness.ops.jobs.steer import Scheduled, schedule
 from harness.runtime import Runtime
 from harness.schema.sequences import advance, read_sequences
 from harness.schema.tables import SLOT, outbox_service
-from harness.store.activity import Activity
 from harness.store.dead_letter_search import Filter
-from harness.store.heartbeats import Heartbeat
-from harness.store.run_counts import KEEP_MINUTES, MERGED, CountQueries, TaskStats, round_down
-from harness.worker.queues import (
+from harness.store.monitoring.activity import Activity
+from harness.store.monitoring.heartbeats import Heartbeat
+from harness.store.monitoring.run_counts import KEEP_MINUTES, MERGED, CountQueries, TaskStats, round_down
+from harness.worker.reporting.queues import (
     QueueSearch,
     QueueState,
     QueueStats,

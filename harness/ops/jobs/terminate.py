@@ -8,16 +8,16 @@ from typing import Any
 
 from harness.core.errors import Refused
 from harness.core.quoting import escape
-from harness.core.reasons import tracked_consumer
-from harness.core.state import JobState
-from harness.core.status import Cancellation, JobStatus
 from harness.core.text import bounded
+from harness.failures.reasons import tracked_consumer
 from harness.ops.access.identity import Identity
 from harness.ops.access.scope import Scope
 from harness.ops.jobs import remote
 from harness.ops.jobs.cancel import cancel_job, find_job
 from harness.ops.jobs.running import RunningJob, RunningJobs
 from harness.ops.jobs.status import build_ambiguity_error, fetch_rows
+from harness.outcomes.state import JobState
+from harness.outcomes.status import Cancellation, JobStatus
 from harness.runtime import Runtime
 from harness.schema.tables import Tenants
 from harness.store.audit import Action

@@ -11,16 +11,16 @@ from enum import StrEnum
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from harness.core.counts import Percentiles, RunCounts, read_percentiles
 from harness.core.errors import TablesUnusable, UsageError
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
 from harness.ops.jobs.system import System, list_stored_queues
+from harness.outcomes.counts import Percentiles, RunCounts, read_percentiles
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
-from harness.store.activity import Activity
-from harness.store.run_counts import MERGED, MINUTE, WRITE, CountQueries, CountsRow, TaskStats, round_down
-from harness.worker.queues import get_queue_names, measure_queues
+from harness.store.monitoring.activity import Activity
+from harness.store.monitoring.run_counts import MERGED, MINUTE, WRITE, CountQueries, CountsRow, TaskStats, round_down
+from harness.worker.reporting.queues import get_queue_names, measure_queues
 
 #: Seconds between two measurements of the queues. Each minute gets at least one.
 SAMPLE_EVERY = 30.0

@@ -12,10 +12,9 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import Field
 
+from harness.arguments.message import Message
 from harness.brokers.messages import is_redis
 from harness.brokers.postgresql import is_postgresql
-from harness.core.message import Message
-from harness.core.state import STATES, TIMED, WAIT_NAMES
 from harness.core.task_names import matches
 from harness.core.text import pluralize
 from harness.features.history.describe import Describer
@@ -28,11 +27,12 @@ from harness.ops.jobs.runs import RunRecord
 from harness.ops.jobs.silent import SNAPSHOT_AGE, find_recent_runs, read_last_reported
 from harness.ops.jobs.system import System
 from harness.ops.jobs.workers import Workers
+from harness.outcomes.state import STATES, TIMED, WAIT_NAMES
 from harness.runtime import is_job
 from harness.store.state import ALIVE
 from harness.store.waiting import JobFilter
-from harness.worker.queues import SAMPLE_SIZE, QueueStats, sample_queue, search_queues
-from harness.worker.unfinished import MAX_BODY_BYTES, describe_message
+from harness.worker.reporting.queues import SAMPLE_SIZE, QueueStats, sample_queue, search_queues
+from harness.worker.reporting.unfinished import MAX_BODY_BYTES, describe_message
 
 #: The states in which a worker holds a task that it has not started.
 HELD = ("prefetched", "retrying", "scheduled")

@@ -4,8 +4,8 @@ import json
 from contextlib import suppress
 from typing import Any
 
-from harness.core.message import Message
-from harness.core.redaction import MASK
+from harness.arguments.message import Message
+from harness.arguments.redaction import MASK
 from harness.core.task_names import matches
 from harness.features.history.describe import Describer
 from harness.features.history.identifiers import Identifiers

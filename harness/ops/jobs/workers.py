@@ -12,8 +12,8 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import requiring_audit
 from harness.ops.jobs import remote
-from harness.store.activity import Activity
 from harness.store.audit import Action
+from harness.store.monitoring.activity import Activity
 from harness.store.state import ALIVE
 
 #: Seconds for which a worker stays listed after its last report, unless it has shut down.

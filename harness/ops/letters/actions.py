@@ -11,12 +11,12 @@ from sqlalchemy.exc import DBAPIError
 
 from harness.core.lists import read_ids
 from harness.db.errors import DatabaseUnavailable
+from harness.maintenance.replay import Progress, Result, discard, discard_many, replay, replay_many
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import requiring_audit
 from harness.ops.letters.bulk_queries import BulkQueries, BulkRequest
 from harness.ops.letters.edit import edit, validate_edit
-from harness.ops.letters.replay import Progress, Result, discard, discard_many, replay, replay_many
 from harness.store.dead_letters import Destination
 
 

@@ -16,12 +16,12 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.errors import Refused
-from harness.core.outcome import Discarded, Events, Replayed
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
-from harness.ops.letters.batches import discard_all, requeue_all
+from harness.maintenance.batches import discard_all, requeue_all
+from harness.maintenance.replay import WAIT_MS_OF_MANY, Result, check_reason, discard, replay
 from harness.ops.letters.bulk_queries import ActState, BulkQueries, BulkRequest, Leased, ReplayCounts
-from harness.ops.letters.replay import WAIT_MS_OF_MANY, Result, check_reason, discard, replay
+from harness.outcomes.outcome import Discarded, Events, Replayed
 from harness.store.audit import Action
 from harness.store.dead_letters import Destination
 from harness.store.store import Store

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from sqlalchemy.orm import Session
 
-from harness.core.reasons import CHECK_BEFORE_REPLAY
+from harness.failures.reasons import CHECK_BEFORE_REPLAY
+from harness.maintenance.replay import check_no_effect
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.letters import bulk
 from harness.ops.letters.bulk_queries import BulkAct, BulkQueries, BulkRequest
 from harness.ops.letters.reading import DeadLetterReader
-from harness.ops.letters.replay import check_no_effect
 from harness.ops.letters.retry_reading import RetryReader
 from harness.store.audit import Action
 from harness.store.dead_letter_search import Filter

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Kind
-from harness.core.reasons import tracked_consumer
-from harness.ops.letters.batches import CAN_BE_SENT
+from harness.failures.failure import Kind
+from harness.failures.reasons import tracked_consumer
+from harness.maintenance.batches import CAN_BE_SENT
 from harness.ops.letters.cause_queries import Retries
 from harness.schema import capabilities
 from harness.schema.tables import ALL_TENANTS, Tables, Tenants

@@ -15,10 +15,10 @@ from typing import Any
 from sqlalchemy import Row, TextClause, func, text
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Reason
-from harness.core.reasons import CHECK_BEFORE_REPLAY, IS_EXPECTED, TRACKED
 from harness.core.text import pluralize, short_type
-from harness.db.encoding import build_cut_length
+from harness.db.charsets.encoding import build_cut_length
+from harness.failures.failure import Reason
+from harness.failures.reasons import CHECK_BEFORE_REPLAY, IS_EXPECTED, TRACKED
 from harness.schema import capabilities
 from harness.schema.tables import CAUSE, CAUSE_COUNTS, SLOT, Tables
 

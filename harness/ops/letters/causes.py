@@ -12,10 +12,10 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from harness.core.failure import Reason
-from harness.core.reasons import CHECK_BEFORE_REPLAY
-from harness.core.redaction import MASK
+from harness.arguments.redaction import MASK
 from harness.db.database import Database
+from harness.failures.failure import Reason
+from harness.failures.reasons import CHECK_BEFORE_REPLAY
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Scope
 from harness.ops.errors import NotFound

@@ -14,6 +14,7 @@ from weakref import WeakSet
 
 from harness.core.errors import NoSuchDeadLetter
 from harness.jobs.masking import Masker
+from harness.maintenance.replay import Result
 from harness.ops.access.identity import HIGHEST, Identity, Permission
 from harness.ops.access.masking import import_task_modules
 from harness.ops.access.scope import Scope
@@ -21,7 +22,6 @@ from harness.ops.errors import NotFound
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.client_arguments import Filters, build_filter, read_count, read_flag, read_id, read_text
 from harness.ops.letters.reading import DeadLetterReader
-from harness.ops.letters.replay import Result
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter, Destination
 from harness.transaction.transaction import suspended

@@ -8,12 +8,12 @@ from uuid import UUID
 
 from celery import Task
 
+from harness.arguments.message import job_key
 from harness.core.errors import UsageError
-from harness.core.failure import Reason
 from harness.core.job_ids import JobId, normalize_id
-from harness.core.message import job_key
-from harness.core.state import DEAD_LETTER_STATUSES
 from harness.core.text import clean, safe_repr
+from harness.failures.failure import Reason
+from harness.outcomes.state import DEAD_LETTER_STATUSES
 from harness.store.dead_letter_search import Filter
 
 #: The largest ID, limit or offset. The sum of two still fits PostgreSQL's bigint.

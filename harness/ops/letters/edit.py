@@ -20,22 +20,21 @@ from kombu.serialization import dumps, registry
 from kombu.utils import json as kombu_json
 from sqlalchemy.orm import Session
 
+from harness.arguments import marks
+from harness.arguments.masks import find_masks, refuse_masks
+from harness.arguments.message import Message, build_view, digest, job_key, jsonable
+from harness.arguments.numbers import settle_numbers
+from harness.arguments.redaction import MASK
+from harness.arguments.validation import Signature
 from harness.brokers.messages import SENT_AT, decode_payload
-from harness.core import marks
 from harness.core.errors import InvalidPayload, Refused
-from harness.core.masks import find_masks, refuse_masks
-from harness.core.message import Message, build_view, digest, job_key, jsonable
-from harness.core.numbers import settle_numbers
-from harness.core.outcome import Discarded
-from harness.core.reasons import ADVICE, NOT_EDITABLE, UNBUILT_ADVICE, is_unbuilt_callback
-from harness.core.redaction import MASK
 from harness.core.text import type_name
-from harness.core.validation import Signature
 from harness.delivery.protocol import WAIT_MS
 from harness.delivery.types import JobSpec
+from harness.failures.reasons import ADVICE, NOT_EDITABLE, UNBUILT_ADVICE, is_unbuilt_callback
 from harness.features.unique.values import EDITED
 from harness.jobs.masking import Masker, without_values
-from harness.ops.letters.replay import (
+from harness.maintenance.replay import (
     check_reason,
     check_unchanged,
     copy_once_fences,
@@ -43,6 +42,7 @@ from harness.ops.letters.replay import (
     mark_discarded,
     wake_key,
 )
+from harness.outcomes.outcome import Discarded
 from harness.runtime import Runtime
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter

@@ -6,9 +6,9 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.arguments.message import Message, jsonable
+from harness.arguments.reprs import with_reprs
 from harness.brokers.messages import decode_payload
-from harness.core.message import Message, jsonable
-from harness.core.reprs import with_reprs
 from harness.jobs.masking import Masker, get_signature, is_call, may_be_encrypted
 from harness.ops.access.scope import Scope
 from harness.runtime import is_job

@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.db.encoding import build_cut_length
+from harness.db.charsets.encoding import build_cut_length
 from harness.ops.letters.cause_queries import Cause
 from harness.schema.tables import Tables, Tenants
 

@@ -7,8 +7,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from harness.core.redaction import MASK
-from harness.core.wordings import VALUE, choose_example, group_messages, keep_words
+from harness.arguments.redaction import MASK
+from harness.failures.wordings import VALUE, choose_example, group_messages, keep_words
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.letters.cause_queries import Cause

@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from harness.core.reasons import is_tracked
-from harness.store.activity import Activity
+from harness.failures.reasons import is_tracked
 from harness.store.dead_letter_search import Filter
+from harness.store.monitoring.activity import Activity
 from harness.store.store import Store
 
 #: The most queues that a sentence names.

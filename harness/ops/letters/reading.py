@@ -15,12 +15,13 @@ from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from harness.core.attached import Attached
+from harness.arguments.attached import Attached
+from harness.arguments.message import ATTACHED, Message, find_attachments
+from harness.arguments.redaction import mask_by_name, may_quote
 from harness.core.errors import UsageError
-from harness.core.failure import Reason
-from harness.core.failure_records import FailureRecord, PartialFailure
-from harness.core.message import ATTACHED, Message, find_attachments
-from harness.core.reasons import (
+from harness.failures.failure import Reason
+from harness.failures.failure_records import FailureRecord, PartialFailure
+from harness.failures.reasons import (
     CHORD_WARNING,
     FAILED_CHORD,
     REPLAY_WARNING,
@@ -30,8 +31,8 @@ from harness.core.reasons import (
     count_attempts,
     get_replay_warning,
 )
-from harness.core.redaction import mask_by_name, may_quote
 from harness.jobs.masking import Masker, is_call
+from harness.maintenance.replay import build_not_confirmed
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_dead_letter, present_audit_entry, unmasked_dead_letter, without_payload
 from harness.ops.access.scope import Collaborator, Scope
@@ -39,7 +40,6 @@ from harness.ops.errors import NotFound
 from harness.ops.letters.edit import Form, build_form
 from harness.ops.letters.large_messages import search_messages, with_every_argument
 from harness.ops.letters.queues import ReplayQueues, find_queues
-from harness.ops.letters.replay import build_not_confirmed
 from harness.ops.letters.time_limits import has_raised_limits
 from harness.ops.records import Details, ErrorGroup, Page, Row
 from harness.runtime import is_job

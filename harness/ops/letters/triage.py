@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from harness.maintenance.replay import check_reason
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import Forbidden
 from harness.ops.letters.cause_queries import Causes
 from harness.ops.letters.causes import CauseReader
-from harness.ops.letters.replay import check_reason
 from harness.store.audit import Action
 
 

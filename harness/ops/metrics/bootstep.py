@@ -10,7 +10,7 @@ from celery.worker import state as worker_state
 
 from harness.runtime import Runtime
 from harness.worker.bootsteps import PUBLISH_EVERY, OuterStep, RelayStep, find_step
-from harness.worker.counters import EventCounter, Pipe, WorkerCounts
+from harness.worker.reporting.counters import EventCounter, Pipe, WorkerCounts
 from harness.worker.spawning.inheritance import Descriptor, is_spawning, on_spawn
 
 log = logging.getLogger("harness")

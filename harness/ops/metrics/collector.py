@@ -23,13 +23,13 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.connection import get_queue_length
 from harness.brokers.postgresql import is_postgresql
-from harness.core.failure import Reason
 from harness.core.forks import PerProcess, after_fork
 from harness.core.quoting import escape
 from harness.core.text import masked, summarize_error
 from harness.core.tracers import untraced
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
+from harness.failures.failure import Reason
 from harness.ops.alerts.alert import NO_BROKER, STALL_KINDS
 from harness.ops.alerts.expected import ignores_expected
 from harness.ops.alerts.passes import AlertPasses
@@ -39,11 +39,11 @@ from harness.ops.metrics import limits as limit_metrics
 from harness.ops.metrics import queries as counts
 from harness.ops.metrics.spec import MetricSpec, Sample
 from harness.runtime import Runtime
-from harness.store.activity import Activity
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, parse_receiver_name
+from harness.store.monitoring.activity import Activity
+from harness.store.monitoring.heartbeats import BEAT, RECEIVER, RELAY, WATCH, parse_receiver_name
 from harness.store.ordering import MAX_COUNTED
-from harness.worker.counters import OTHERS
-from harness.worker.queues import get_caps, get_queue_names, measure_inbox
+from harness.worker.reporting.counters import OTHERS
+from harness.worker.reporting.queues import get_caps, get_queue_names, measure_inbox
 
 log = logging.getLogger("harness")
 

@@ -8,7 +8,6 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.core.state import Wait
 from harness.core.text import masked, summarize_error, with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
@@ -17,9 +16,10 @@ from harness.ops.alerts.alerter import ALERTING
 from harness.ops.alerts.passes import AlertPasses
 from harness.ops.alerts.queries import Alerts
 from harness.ops.letters.cause_queries import Causes
+from harness.outcomes.state import Wait
 from harness.runtime import Runtime
 from harness.schema.revisions import VERSION_TABLE, get_schema_status
-from harness.store.heartbeats import RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
+from harness.store.monitoring.heartbeats import RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
 from harness.store.waiting import JobFilter
 from harness.worker.sidecars.queries import RoleLeases
 

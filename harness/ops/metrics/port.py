@@ -18,16 +18,16 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, Exemplar, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from harness.core.failure import Kind, Reason
 from harness.core.tracers import untraced
 from harness.db.native_threads import call_blocking, start_native_thread
-from harness.db.sockets import detach
+from harness.db.timeouts.sockets import detach
+from harness.failures.failure import Kind, Reason
 from harness.ops.metrics.health import Part, check_broker, check_database
 from harness.ops.metrics.spec import MetricSpec
 from harness.runtime import Runtime
 from harness.transport.pump import Pump
-from harness.worker import counters
-from harness.worker.counters import BUCKETS, Histogram, Key, WorkerCounts
+from harness.worker.reporting import counters
+from harness.worker.reporting.counters import BUCKETS, Histogram, Key, WorkerCounts
 
 log = logging.getLogger("harness")
 

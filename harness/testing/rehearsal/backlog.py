@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from sqlalchemy import func, select
 
-from harness.core.message import job_key
+from harness.arguments.message import job_key
 from harness.db.database import Database
 from harness.schema.tables import outbox_service, tables_of
 from harness.store.inbox import loads
@@ -23,7 +23,7 @@ from harness.testing.rehearsal.journal import (
     Settled,
     WorkerJournal,
 )
-from harness.worker.runs import RunOutcome
+from harness.worker.reporting.runs import RunOutcome
 
 E = TypeVar("E", bound=JobEvent)
 

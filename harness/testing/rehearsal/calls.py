@@ -13,7 +13,7 @@ from functools import cache
 from typing import Any, NoReturn, Protocol
 
 from harness.core.errors import Permanent
-from harness.db.drivers import get_descriptor, unwrap
+from harness.db.dbapi.drivers import get_descriptor, unwrap
 from harness.runtime import Runtime
 from harness.schema.tables import tables_of
 from harness.testing.rehearsal.journal import Aborted, CallbackAdded, Called, CallEnded, Fired, Reached, WorkerJournal

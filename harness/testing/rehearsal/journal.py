@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from harness.testing.rehearsal.steps import HandlerStep, SourceLine, TaskForm
-from harness.worker.runs import RunOutcome
+from harness.worker.reporting.runs import RunOutcome
 
 _LENGTH = struct.Struct("!I")
 

@@ -34,7 +34,7 @@ from harness.testing.rehearsal.steps import TaskForm
 from harness.testing.rehearsal.wrapping import wrap
 from harness.worker.consumer import Consumer
 from harness.worker.extensions import get_extensions
-from harness.worker.runs import FinishedRun, RunListener
+from harness.worker.reporting.runs import FinishedRun, RunListener
 
 #: Seconds between two looks at the unsettled messages.
 _INTERVAL = 0.01

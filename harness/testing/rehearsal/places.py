@@ -8,7 +8,7 @@ from functools import cache, partial
 from types import FrameType
 from typing import Any
 
-from harness.core.frames import is_application_file
+from harness.failures.frames import is_application_file
 from harness.testing.rehearsal.steps import SourceLine
 from harness.testing.rehearsal.wrapping import wrap
 

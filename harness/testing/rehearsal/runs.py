@@ -12,13 +12,13 @@ from typing import Any
 
 from sqlalchemy import text
 
+from harness.arguments.message import job_key
 from harness.core.errors import Refused
-from harness.core.failure import Reason
 from harness.core.ids import uuid7
-from harness.core.message import job_key
-from harness.core.outcome import Events
-from harness.core.reasons import AFTER_COMMIT
-from harness.ops.letters.replay import discard, replay
+from harness.failures.failure import Reason
+from harness.failures.reasons import AFTER_COMMIT
+from harness.maintenance.replay import discard, replay
+from harness.outcomes.outcome import Events
 from harness.store.dead_letters import DeadLetter
 from harness.testing.assertions import JobRows, job_rows
 from harness.testing.rehearsal.backlog import Unfinished
@@ -29,7 +29,7 @@ from harness.testing.rehearsal.report import RehearsalError, format_text
 from harness.testing.rehearsal.sending import choose_id
 from harness.testing.rehearsal.stage import PATIENCE, Stage
 from harness.testing.rehearsal.steps import FaultKind, HandlerStep, PlannedFault, TaskForm
-from harness.worker.runs import RunOutcome
+from harness.worker.reporting.runs import RunOutcome
 
 #: A lasting error ends after this many calls of the handler, if the job is still retrying.
 MOST_LASTING_CALLS = 15

@@ -9,8 +9,8 @@ from pathlib import Path
 from sqlalchemy import func, select, update
 
 from harness.db.database import Database
-from harness.db.direct import DirectSql
-from harness.delivery.callback_claims import CALLBACKS_OF
+from harness.db.dbapi.direct import DirectSql
+from harness.delivery.after_commit.callback_claims import CALLBACKS_OF
 from harness.store.inbox import loads
 from harness.store.store import Store
 from harness.testing.rehearsal.backlog import Unfinished, WorkerBacklog

@@ -18,10 +18,10 @@ from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.dialects.postgresql.psycopg2 import PGDialect_psycopg2
 from sqlalchemy.sql.expression import ReleaseSavepointClause, RollbackToSavepointClause, SavepointClause
 
-from harness.db.batching import open_cursor
-from harness.db.cursors import CursorOwner
 from harness.db.database import Database
-from harness.db.drivers import TxStatus, get_status, is_asyncpg
+from harness.db.dbapi.batching import open_cursor
+from harness.db.dbapi.cursors import CursorOwner
+from harness.db.dbapi.drivers import TxStatus, get_status, is_asyncpg
 from harness.testing.rehearsal.calls import RehearsedCall
 from harness.testing.rehearsal.wrapping import wrap
 

@@ -9,8 +9,8 @@ from typing import Any
 from django.db import connections
 
 from harness.db.database import CONNECT_TIMEOUT, Database
-from harness.db.drivers import TxStatus, get_status
-from harness.db.idle import LINGER
+from harness.db.dbapi.drivers import TxStatus, get_status
+from harness.db.pooling.idle import LINGER
 from harness.transaction.app_connections import AppConnections, ignore_errors
 from harness.transaction.django.proxy import allow_batching
 

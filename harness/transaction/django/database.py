@@ -9,7 +9,7 @@ from sqlalchemy.exc import DisconnectionError
 
 from harness.core.errors import ConfigError, NoDatabase
 from harness.db.database import Database
-from harness.db.drivers import DRIVER_ARGUMENTS
+from harness.db.dbapi.drivers import DRIVER_ARGUMENTS
 
 
 def create_database(alias: str, pool_size: int) -> Database:

@@ -8,8 +8,8 @@ from typing import Any
 from django.db import connections
 from django.db import transaction as django_transaction
 
-from harness.db import batching
-from harness.db.cursors import get_text
+from harness.db.dbapi import batching
+from harness.db.dbapi.cursors import get_text
 from harness.db.statements import Traits, inspect_sql, mentions
 from harness.transaction.emulation.atomic_blocks import DjangoObserver
 from harness.transaction.emulation.local_settings import apply_locally, find_changes, read_values

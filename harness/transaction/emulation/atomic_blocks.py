@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from contextvars import copy_context
 from typing import Any
 
-from harness.db.drivers import TxStatus, get_status
+from harness.db.dbapi.drivers import TxStatus, get_status
 from harness.db.statements import Traits
 from harness.transaction.emulation.local_settings import SettingsScope, SettingsSwitcher, find_changes
 from harness.transaction.emulation.session_state import TenantSettings

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from harness.db import first_savepoint
-from harness.db.drivers import TxStatus, get_status, is_asyncpg
+from harness.db.dbapi.drivers import TxStatus, get_status, is_asyncpg
 from harness.transaction.emulation.local_settings import SettingsScope
 from harness.transaction.misuse.probes import may_read_locks, read_locks
 from harness.transaction.proxy import ConnectionProxy, SavepointProxy

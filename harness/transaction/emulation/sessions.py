@@ -10,7 +10,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
-from harness.db.drivers import TxStatus, get_status
+from harness.db.dbapi.drivers import TxStatus, get_status
 from harness.transaction.before_commit import flush_as_commit, flush_inside_wrapper, list_listeners_to_precede_flush
 from harness.transaction.emulation.after_commit import defer_after_commit
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState

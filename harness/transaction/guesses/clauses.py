@@ -12,7 +12,7 @@ from functools import lru_cache
 from types import CodeType, FrameType, FunctionType, MethodType
 from typing import Any
 
-from harness.core.frames import predates_process
+from harness.failures.frames import predates_process
 from harness.transaction.guesses.ownership import is_application
 
 

@@ -16,7 +16,7 @@ from operator import is_
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from harness.core.frames import is_application_file
+from harness.failures.frames import is_application_file
 from harness.transaction.guesses.references import (
     ANY_KEY,
     find_helpers,

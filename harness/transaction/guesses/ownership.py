@@ -13,7 +13,7 @@ from typing import Any
 
 from sqlalchemy.orm import InstanceState, Session
 
-from harness.core.frames import is_application_file
+from harness.failures.frames import is_application_file
 
 #: These packages create tasks on behalf of their callers.
 _INTERMEDIARIES = frozenset(("asyncio", "ddtrace", "newrelic", "opentelemetry", "sentry_sdk", "wrapt"))

@@ -9,7 +9,7 @@ from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from harness.core.frames import is_application_file
+from harness.failures.frames import is_application_file
 
 #: Stands for a dictionary key that is not a constant string.
 ANY_KEY = "\0"

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from harness.db.drivers import TxStatus, get_backend_pid, get_status
+from harness.db.dbapi.drivers import TxStatus, get_backend_pid, get_status
 from harness.db.guard import Phase
 from harness.transaction.misuse import probes
 from harness.transaction.transaction import JobTransaction

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from harness.db import batching
-from harness.db.cursors import get_text
-from harness.db.drivers import TxStatus, get_status, unwrap
+from harness.db.dbapi import batching
+from harness.db.dbapi.cursors import get_text
+from harness.db.dbapi.drivers import TxStatus, get_status, unwrap
 from harness.db.errors import LOCK_NOT_AVAILABLE
 from harness.db.statements import inspect_sql, mentions
 from harness.transaction.emulation.session_state import ForeignLocks

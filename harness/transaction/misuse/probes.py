@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from harness.db import tripwire
-from harness.db.batching import open_cursor
-from harness.db.drivers import unwrap
+from harness.db.dbapi.batching import open_cursor
+from harness.db.dbapi.drivers import unwrap
 
 #: Runs a statement and returns its rows.
 Run = Callable[[str], list[Any]]

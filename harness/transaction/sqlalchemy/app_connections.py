@@ -8,9 +8,9 @@ from typing import Any
 from sqlalchemy import URL, Engine, QueuePool
 
 from harness.db.database import Database
-from harness.db.deadlines import TIMEOUT, apply_time_limit
-from harness.db.drivers import TxStatus, get_status
+from harness.db.dbapi.drivers import TxStatus, get_status
 from harness.db.errors import DatabaseUnavailable
+from harness.db.timeouts.deadlines import TIMEOUT, apply_time_limit
 from harness.transaction.app_connections import AppConnections, ignore_errors
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
 from harness.transaction.sqlalchemy.sessions_adapter import intercept_checkouts

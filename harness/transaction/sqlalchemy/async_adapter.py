@@ -13,7 +13,7 @@ from functools import partial
 from sqlalchemy.util import await_only, greenlet_spawn
 from sqlalchemy.util.concurrency import in_greenlet
 
-from harness.db.event_loop import JobLoop
+from harness.db.pooling.event_loop import JobLoop
 from harness.transaction.emulation.lock_holders import AsyncLockHolders
 from harness.transaction.emulation.sessions import SessionsObserver
 from harness.transaction.guesses import SoftLimit

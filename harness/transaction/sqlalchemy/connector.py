@@ -18,8 +18,8 @@ from sqlalchemy import URL, Engine, event
 from sqlalchemy.exc import MissingGreenlet
 
 from harness.db import tls
-from harness.db.drivers import DRIVER_ARGUMENTS, read_encodings
-from harness.db.resuming import WAITS_FOR_RESUME
+from harness.db.dbapi.drivers import DRIVER_ARGUMENTS, read_encodings
+from harness.db.timeouts.resuming import WAITS_FOR_RESUME
 from harness.db.urls import DRIVERS
 from harness.schema.duties import DUTY, may_perform
 

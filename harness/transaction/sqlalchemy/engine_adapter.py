@@ -5,8 +5,8 @@ from typing import Any
 
 from sqlalchemy import Connection
 
-from harness.db.connections import OwnConnection
-from harness.db.cursors import CursorOwner
+from harness.db.dbapi.connections import OwnConnection
+from harness.db.dbapi.cursors import CursorOwner
 from harness.db.guard import TransactionGuard
 from harness.transaction.before_commit import is_ours
 from harness.transaction.observer import JobObserver

@@ -5,7 +5,7 @@ import time
 from collections.abc import Collection
 from uuid import uuid4
 
-from harness.db.shared_connection import autocommit
+from harness.db.pooling.shared_connection import autocommit
 from harness.relay.catalog import PUBLISH_EVERY, Catalog
 from harness.runtime import Runtime
 from harness.worker.extensions import get_extensions

@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from harness.brokers.publisher import Publisher
-from harness.core.failure import Failure, Kind
 from harness.db.errors import DatabaseUnavailable
+from harness.failures.failure import Failure, Kind
 from harness.relay.dispatcher import PublishResult, Rejected
 from harness.runtime import Runtime
-from harness.store.activity import Activity
 from harness.store.inbox import InboxRow, outside_consumer
+from harness.store.monitoring.activity import Activity
 from harness.store.state import ALIVE
-from harness.worker.queues import measure_queues
+from harness.worker.reporting.queues import measure_queues
 
 #: The number of messages that may go unanswered. The broker may have lost the first.
 MAX_UNANSWERED = 2

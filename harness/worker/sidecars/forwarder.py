@@ -17,11 +17,11 @@ from harness.brokers.outbox import EVENT, is_application_message, publish_stored
 from harness.brokers.publisher import connect, is_rejection
 from harness.brokers.sending import CONFIRM_TIMEOUT, WRITE_TIMEOUT
 from harness.canvas.publishing import AMBIGUOUS_ERRORS, PERMANENT_ERRORS
-from harness.core.failure import Kind, classify
-from harness.core.outcome import Dead
 from harness.core.text import bounded
 from harness.delivery.executor import Executor
-from harness.observe import build_event
+from harness.failures.failure import Kind, classify
+from harness.observe.reports import build_event
+from harness.outcomes.outcome import Dead
 from harness.relay.dispatcher import REFUSED_DELAY, UNROUTABLE_DELAY
 from harness.relay.lane_search import SearchState
 from harness.relay.outbox import Outbox

@@ -6,7 +6,7 @@ import os
 import time
 from contextlib import suppress
 
-from harness.worker.counters import Pipe
+from harness.worker.reporting.counters import Pipe
 
 #: Seconds that a new sidecar may take to import the app, in addition to its timeout.
 STARTUP = 60.0

@@ -8,7 +8,7 @@ from contextlib import suppress
 from harness.core.text import masked
 from harness.core.tracers import untraced
 from harness.db.native_threads import call_blocking
-from harness.db.silence import DETECTOR
+from harness.db.timeouts.silence import DETECTOR
 from harness.runtime import Runtime
 from harness.worker.pauses import EVERY, KNOWN
 from harness.worker.sidecars.election import Candidate, get_roles

@@ -2,9 +2,9 @@
 
 from functools import partial
 
+from harness.arguments import marks
 from harness.brokers.messages import SENT_AT, decode_payload, parse_timestamp
 from harness.canvas.callbacks import has_callbacks
-from harness.core import marks
 from harness.core.ids import uuid7_time
 from harness.relay.prefilter import Content, Prefilter
 from harness.runtime import Runtime

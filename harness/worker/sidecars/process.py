@@ -15,7 +15,7 @@ from importlib import import_module
 from kombu.utils.compat import detect_environment
 
 from harness.core.tracers import untraced
-from harness.db.sockets import detach, open_connections
+from harness.db.timeouts.sockets import detach, open_connections
 from harness.runtime import Runtime
 from harness.worker.extensions import get_extensions
 from harness.worker.sidecars.health import Pulse

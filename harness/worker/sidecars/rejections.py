@@ -3,12 +3,12 @@
 from dataclasses import replace
 
 from harness.core.errors import Unrecorded
-from harness.core.failure import Failure, Kind
-from harness.core.outcome import Dead
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
-from harness.observe import build_event
+from harness.failures.failure import Failure, Kind
+from harness.observe.reports import build_event
+from harness.outcomes.outcome import Dead
 from harness.relay.dispatcher import Rejected
 from harness.runtime import Runtime
 from harness.store.fence import FenceState

@@ -10,9 +10,9 @@ from harness.brokers.postgresql import is_postgresql
 from harness.brokers.publisher import Publisher
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import ConfigError
-from harness.core.failure import Kind, Reason
 from harness.core.text import masked
 from harness.db.database import IDLE_TIMEOUT
+from harness.failures.failure import Kind, Reason
 from harness.relay.catalog import Catalog
 from harness.relay.dispatcher import InboxDispatcher, LeaseTerms, Outlet
 from harness.relay.loop import Relay

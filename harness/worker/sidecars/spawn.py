@@ -22,13 +22,13 @@ from celery import signals
 from celery.app.utils import find_app
 from kombu.serialization import registry
 
-from harness.core.frames import is_application_file
-from harness.db.sockets import identify, open_connections
-from harness.observe import get_sentry_client
+from harness.db.timeouts.sockets import identify, open_connections
+from harness.failures.frames import is_application_file
+from harness.observe.reports import get_sentry_client
 from harness.runtime import Runtime
-from harness.store.heartbeats import RELAY
+from harness.store.monitoring.heartbeats import RELAY
 from harness.worker.app_copies import SPAWNED_VARIABLE, is_plain, locate, outline, read_app_option
-from harness.worker.counters import EventCounter, Pipe
+from harness.worker.reporting.counters import EventCounter, Pipe
 from harness.worker.sidecars.election import get_roles
 from harness.worker.sidecars.health import Pulse
 from harness.worker.sidecars.process import prepare_child, remember_parent, run_sidecar

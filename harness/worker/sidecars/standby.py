@@ -9,7 +9,7 @@ import selectors
 from collections.abc import Callable
 from functools import partial
 
-from harness.worker.counters import Pipe
+from harness.worker.reporting.counters import Pipe
 from harness.worker.sidecars.process import start_child
 
 #: Seconds between a sleeping process's checks that its worker is alive. Only Linux signals the worker's death.

@@ -12,9 +12,9 @@ from functools import partial
 
 from harness.core import failpoints
 from harness.runtime import Runtime
-from harness.store.heartbeats import RECEIVER
-from harness.worker.counters import Pipe
+from harness.store.monitoring.heartbeats import RECEIVER
 from harness.worker.extensions import get_extensions
+from harness.worker.reporting.counters import Pipe
 from harness.worker.sidecars.health import STARTUP, Pulse, SidecarHealth
 from harness.worker.sidecars.process import run_sidecar, start_child
 from harness.worker.sidecars.spawn import Launcher, may_need_worker_signals

@@ -11,10 +11,10 @@ from functools import cached_property
 from kombu.utils.compat import detect_environment
 
 from harness.core.tracers import untraced
-from harness.db.quota import OneAtATime
+from harness.db.pooling.quota import OneAtATime
 from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
-from harness.store.heartbeats import RELAY, WATCH
+from harness.store.monitoring.heartbeats import RELAY, WATCH
 from harness.worker.extensions import get_extensions
 from harness.worker.sidecars.fork_safety import delay_unsafe_forks
 from harness.worker.sidecars.health import SidecarHealth

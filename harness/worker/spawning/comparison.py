@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from harness.core.errors import ConfigError
-from harness.core.failure import Failure, Kind
-from harness.observe import get_sentry_client
+from harness.failures.failure import Failure, Kind
+from harness.observe.reports import get_sentry_client
 from harness.runtime import Runtime
 from harness.transaction.adapters import Adapters
 from harness.worker.app_copies import outline
-from harness.worker.counters import EventCounter
+from harness.worker.reporting.counters import EventCounter
 from harness.worker.spawning.snapshot import Values
 
 log = logging.getLogger("harness")

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any
 
 from celery import signals
 
-from harness.db import cancel
-from harness.db.executing import find_executing, list_frames
+from harness.db.dbapi.executing import find_executing, list_frames
 from harness.db.native_threads import start_native_thread
+from harness.db.timeouts import cancel
 from harness.transaction.transaction import MAIN_THREAD
-from harness.worker.stacks import ASK
+from harness.worker.reporting.stacks import ASK
 from harness.worker.stopping.descendants import Descendants
 from harness.worker.stopping.reports import Statements, StopReport, has_succeeded
 

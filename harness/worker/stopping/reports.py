@@ -13,8 +13,8 @@ from weakref import WeakKeyDictionary
 from celery import states
 from celery.worker import state as worker_state
 
-from harness.core.failure import Failure, Kind
-from harness.db.orphans import OwnTransaction
+from harness.db.timeouts.orphans import OwnTransaction
+from harness.failures.failure import Failure, Kind
 
 if TYPE_CHECKING:
     from celery.worker.request import Request

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from billiard.common import TERM_SIGNAME
 from celery.worker import state as worker_state
 
-from harness.db import cancel
+from harness.db.timeouts import cancel
 from harness.worker.request import JobRequest
 from harness.worker.stopping import descendants
 from harness.worker.stopping.listener import StopStep

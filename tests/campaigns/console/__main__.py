@@ -47,10 +47,14 @@ RESULT_NAMES = {
 STATEMENT = 300
 JOURNEYS = (
     "tests/ops/console/pages",
-    *(f"tests/ops/cli/test_{name}.py" for name in ("input", "job", "status", "reading", "erase")),
-    *(f"tests/ops/console/test_{name}.py" for name in ("advice", "incident", "jobs_page", "running", "runs", "trends")),
-    *(f"tests/ops/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
-    "tests/ops/console/test_unfinished.py",
+    *(f"tests/ops/cli/test_{name}.py" for name in ("input", "reading")),
+    *(f"tests/ops/cli/jobs/test_{name}.py" for name in ("job", "status")),
+    "tests/ops/cli/data/test_erase.py",
+    *(f"tests/ops/console/test_{name}.py" for name in ("advice", "incident", "running")),
+    *(f"tests/ops/console/views/test_{name}.py" for name in ("jobs_page", "runs", "trends")),
+    *(f"tests/ops/console/test_{name}.py" for name in ("access", "edit", "search", "secrets", "steering")),
+    "tests/ops/console/views/test_safety.py",
+    "tests/ops/console/views/test_unfinished.py",
     *(f"tests/ops/jobs/test_{name}.py" for name in ("terminate", "stacks")),
     *(f"tests/features/tracking/test_{name}.py" for name in ("bulk_replay", "pauses")),
     "tests/contrib/test_django.py::test_pytest_django[bound]",  # the Django admin

@@ -8,8 +8,8 @@ from typing import Any
 from celery import chain
 from sqlalchemy.orm import Session
 
-from harness.db.direct import DirectSql
-from harness.store.locks import take_lock
+from harness.db.dbapi.direct import DirectSql
+from harness.store.leases.locks import take_lock
 from tests.campaigns.crash_sweep.lane import DEAD, DONE, DONE_IN_BOTH, DONE_IN_STEPS, DONE_NEXT, DONE_OR_UNKNOWN, Lane
 from tests.rigs.held import held
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from kombu.utils.json import loads as kombu_loads
 
+from harness.arguments.message import job_key
 from harness.core.job_ids import normalize_id
-from harness.core.message import job_key
 from tests.campaigns.fuzz.mutate import Item
 from tests.rigs.workers import State
 

@@ -3,8 +3,8 @@
 import time
 from collections.abc import Callable
 
-from harness.core.totals import MIN_RUNS
-from harness.worker.queues import measure_queues
+from harness.outcomes.totals import MIN_RUNS
+from harness.worker.reporting.queues import measure_queues
 from tests.campaigns.incidents.service import Site
 from tests.campaigns.incidents.times import MARGIN, SCALE, UNATTENDED
 

@@ -11,8 +11,8 @@ MARGIN = 120 / SCALE
 UNATTENDED = 240 / SCALE
 _CONSTANTS = {
     "harness.store.state": ("ALIVE",),
-    "harness.store.heartbeats": ("EVERY",),
-    "harness.worker.activity": ("REPORT_EVERY", "STALLED_AFTER"),
+    "harness.store.monitoring.heartbeats": ("EVERY",),
+    "harness.worker.reporting.activity": ("REPORT_EVERY", "STALLED_AFTER"),
     "harness.ops.beat": ("STALLED_AFTER",),
     "harness.ops.alerts.alerter": ("EVALUATE_EVERY", "STUCK_AFTER"),
     "harness.ops.alerts.backlog": ("MIN_DELAY",),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from harness.core.admission import Admission, DeliveryFacts, NextStep, Stored, admit
+from harness.delivery.admission import Admission, DeliveryFacts, NextStep, Stored, admit
 
 from .spec import BROKER, CAUSE, FRESH_ID, PACE, WORKING, Delivery, Detached, Row, State, World, change
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from harness.core.admission import DeliveryFacts, NextStep, Stored, admit
+from harness.delivery.admission import DeliveryFacts, NextStep, Stored, admit
 
 from . import breadth
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from harness.core import admission
+from harness.delivery import admission
 
 from .database import complete, must_wait, row_held, row_is_mine, takes_fence, verdict, void
 from .spec import (

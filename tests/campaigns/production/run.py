@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 
 from benchmarks.processes import family
-from harness.ops.maintenance.prune import DAY, prune
+from harness.maintenance.prune import DAY, prune
 from tests.campaigns.production.load import Load, Shape
 from tests.campaigns.production.tasks import SERVICE, TABLES, Tasks, build_tasks
 from tests.campaigns.production.trends import SNAPSHOT, Sample

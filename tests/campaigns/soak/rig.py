@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from harness.ops.letters.replay import replay_many
+from harness.maintenance.replay import replay_many
 from tests.campaigns.runner.command import Report, Run
 from tests.campaigns.runner.rig import Rig
 from tests.campaigns.soak import traces

@@ -8,7 +8,7 @@ from typing import Any
 import psycopg2
 from sqlalchemy import Engine, event
 
-from harness.db.connections import GuardedConnection
+from harness.db.dbapi.connections import GuardedConnection
 from tests.campaigns.state_machine.reference import Crashed
 
 GONE = "server closed the connection unexpectedly"

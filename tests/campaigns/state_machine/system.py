@@ -16,23 +16,23 @@ from psycopg2.extensions import connection as Connection
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from harness.arguments.digest import json_digest
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.brokers.publisher import past_times
 from harness.canvas import step as kept
-from harness.core.digest import json_digest
 from harness.core.errors import ConflictingJob, NotReady, Permanent, Refused, RetryLater
-from harness.core.failure import Failure, Kind
-from harness.core.message import Message
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
-from harness.core.policy import Policy
-from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.context import Context
 from harness.delivery.job import Job
 from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery, JobSpec
 from harness.delivery.waits import defer_as_busy
-from harness.ops.letters.replay import discard, replay
-from harness.ops.maintenance.prune import prune
+from harness.failures.failure import Failure, Kind
+from harness.failures.policy import Policy
+from harness.maintenance.prune import prune
+from harness.maintenance.replay import discard, replay
+from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
 from harness.store.enqueue import Entry, insert_jobs
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from sqlalchemy import delete, text
 
-from harness.core.failure import Reason
-from harness.core.outcome import Dead
 from harness.delivery.conflicts import conflict_failure, utc_now
 from harness.delivery.context import Held, NotOwner
+from harness.failures.failure import Reason
+from harness.outcomes.outcome import Dead
 from harness.store.dead_letters import DeadLetter, DeadLetters
 from harness.store.fence import FenceState
 from harness.store.fence_pruning import FencePruning

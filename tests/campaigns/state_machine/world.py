@@ -9,8 +9,8 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from harness.core.digest import conflict_id
-from harness.core.message import digest
+from harness.arguments.digest import conflict_id
+from harness.arguments.message import digest
 from harness.delivery.types import Timeouts
 
 UNIT = 1000.0

@@ -56,7 +56,7 @@ def main() -> int:
     lost, duplicated = sum(run.lost for run in both), sum(run.duplicated for run in both)
     gauge = max(run.gauge_after_drain or 0 for run in both)
     files = [f"tests/ops/alerts/test_{name}.py" for name in ("reporting", "backlog_alerts", "cancellations")]
-    files += ["tests/worker/test_activity.py", "tests/ops/console/test_incident.py"]
+    files += ["tests/worker/reporting/test_activity.py", "tests/ops/console/test_incident.py"]
     misreported = subprocess.run([sys.executable, "-m", "pytest", "-q", *files], check=False, timeout=600).returncode
     good = not (lost or duplicated or gauge or missed or misreported or stalls)
     if good:

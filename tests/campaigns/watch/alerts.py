@@ -14,7 +14,7 @@ from typing import Any
 from celery import Celery
 
 from harness.app import Harness
-from harness.core.policy import backoff
+from harness.failures.policy import backoff
 from harness.ops.alerts import alerter as alerts
 from harness.ops.alerts import channels, notifications
 from harness.ops.alerts import queries as stored

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import psutil
 
-from harness.core.outcome import Events
 from harness.db.database import Database
 from harness.dev.process import free_port
-from harness.ops.letters.replay import replay_many
+from harness.maintenance.replay import replay_many
+from harness.outcomes.outcome import Events
 from harness.store.store import Store
 from tests.rigs.alert_receivers import Receiver, Request
 from tests.rigs.forked import Forked

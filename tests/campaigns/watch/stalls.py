@@ -9,8 +9,8 @@ from pathlib import Path
 from celery import Celery
 
 from harness import Harness
-from harness.core.totals import MIN_RUNS
 from harness.ops.jobs import steer
+from harness.outcomes.totals import MIN_RUNS
 from harness.store.pauses import What
 from tests.rigs.alert_receivers import Receiver
 from tests.rigs.forked import Forked

@@ -11,7 +11,7 @@ from sqlalchemy.pool import NullPool
 
 from harness import Harness, Job, Limit
 from harness.ops.alerts import alerter, hung, missed
-from harness.worker import activity
+from harness.worker.reporting import activity
 
 #: The seconds that stand for each margin. A report can be three seconds old, even on an idle machine.
 MARGIN = float(os.environ.get("STALLS_MARGIN", "12"))

@@ -47,7 +47,7 @@ SHORT = (
     "tests/compat/versions",
     "tests/test_specification.py",
     "tests/ops/checks/test_private_names.py",
-    "tests/ops/console/test_api.py",
+    "tests/ops/console/endpoints/test_api.py",
     "tests/transaction/test_conformance.py::TestDjangoPsycopg::test_retry_and_replay_resume_from_checkpoint",
     "tests/transaction/test_conformance.py::TestFactoryPsycopg2::test_retry_and_replay_resume_from_checkpoint",
     "tests/worker/test_outcomes.py::test_every_outcome_is_recorded",
@@ -56,7 +56,7 @@ SHORT = (
 LONG = (
     # These depend on bytecode and tracebacks, which change with each Python.
     "tests/jobs/test_inject_into_call.py",
-    "tests/core/test_classify.py",
+    "tests/failures/test_classify.py",
     "tests/db",
     "tests/transaction",
     "tests/jobs/test_option_objects.py",
@@ -74,9 +74,9 @@ LONG = (
     "tests/canvas/test_sentry_redis.py",
     "tests/features/bundles/test_bundles_in_production.py"
     "::test_sentry_error_from_a_shared_transaction_has_the_jobs_own_breadcrumbs",
-    "tests/worker/test_sentry_broker.py",
-    "tests/worker/test_observers.py::test_sentry_has_one_event_per_dead_letter",
-    "tests/worker/test_tracers.py::test_background_work_adds_no_traces[sentry-prefork-job]",
+    "tests/worker/pool/test_sentry_broker.py",
+    "tests/worker/pool/test_observers.py::test_sentry_has_one_event_per_dead_letter",
+    "tests/observe/test_tracers.py::test_background_work_adds_no_traces[sentry-prefork-job]",
 )
 #: Given a folder and a test inside it, pytest 8.0 runs only that test.
 FULL = (*(path for path in SHORT if not path.startswith(LONG)), *LONG)

@@ -15,7 +15,7 @@ from django.utils import timezone
 from sqlalchemy import text
 
 from harness import Cancelled, RetryLater
-from harness.ops.letters.replay import replay
+from harness.maintenance.replay import replay
 from tests.compat.versions import django_tasks_app as project
 from tests.compat.versions.django_tasks_app import echo, fails, harness
 from tests.rigs.workers import State, until

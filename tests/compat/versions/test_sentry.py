@@ -11,18 +11,18 @@ import pytest
 import sentry_sdk
 from sentry_sdk.utils import event_from_exception
 
-from harness.core.failure import Reason, classify
-from harness.core.frames import MAX_ERRORS
-from harness.core.outcome import Dead, JobDead
-from harness.observe import build_event, send_to_sentry
+from harness.failures.failure import Reason, classify
+from harness.failures.frames import MAX_ERRORS
+from harness.observe.reports import build_event, send_to_sentry
+from harness.outcomes.outcome import Dead, JobDead
 from tests.rigs.dead_letters import arrival
 from tests.rigs.sentry import DSN, MAJOR, Recorder
 
 # `sentry_sdk.init` changes the whole process.
 PROGRAM = """
 import json, sentry_sdk
-from harness.core.outcome import JobDead
-from harness.observe import send_to_sentry
+from harness.outcomes.outcome import JobDead
+from harness.observe.reports import send_to_sentry
 from tests.rigs.sentry import DSN, Recorder
 
 dead = JobDead(

@@ -8,13 +8,13 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from harness.db.charsets.encoding import Charset
+from harness.db.charsets.encoding_names import normalize_encoding
 from harness.db.database import Database
-from harness.db.direct import first_row
-from harness.db.encoding import Charset
-from harness.db.encoding_names import normalize_encoding
+from harness.db.dbapi.direct import first_row
 from harness.db.session import guarded
 from harness.db.urls import with_driver
-from harness.ops.letters.batches import BATCH_SIZE
+from harness.maintenance.batches import BATCH_SIZE
 from harness.schema.migrations import upgrade
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
 from tests.db.setups.deployment import Shop, change_url, count, create_accounts

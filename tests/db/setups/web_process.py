@@ -12,8 +12,8 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import text
 
-from harness.db import quota
 from harness.db.errors import DatabaseUnavailable
+from harness.db.pooling import quota
 from harness.ops.jobs import steer
 from tests.db.setups.shop import app, credit, flaky, harness, plain
 from tests.rigs.proxy import Proxy

@@ -12,10 +12,10 @@ from sqlalchemy.orm import Session
 
 from harness import Harness, Job, JobTask, OutcomeUnknown, UsageError
 from harness.core.errors import ConfigError
-from harness.core.failure import Reason
 from harness.core.ids import idempotency_key
-from harness.core.outcome import Completed, Dead
-from harness.ops.letters.sweep import sweep
+from harness.failures.failure import Reason
+from harness.maintenance.sweep import sweep
+from harness.outcomes.outcome import Completed, Dead
 from harness.store.fence import FenceState, Key
 from harness.testing.jobs import Jobs
 from harness.worker.request import ExternalRequest, JobRequest

@@ -11,13 +11,13 @@ from sqlalchemy import text
 
 from harness import NotReady
 from harness.brokers.publisher import past_times
-from harness.core.failure import Reason
-from harness.core.outcome import Completed, Deferred, Duplicate, Stale
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.progress import Reporter, build_progress
 from harness.delivery.types import External
+from harness.failures.failure import Reason
 from harness.features.status.queries import Statuses
+from harness.outcomes.outcome import Completed, Deferred, Duplicate, Stale
 from harness.store.fence import FenceState
 from tests.delivery.running import DELIVERY, Killed, never, throw
 from tests.rigs.dead_letters import SERVICE

@@ -12,11 +12,11 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from harness import Batch, Harness, HarnessError, Job, UsageError
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.outcome import Completed
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.non_atomic import NonAtomicAttempt
-from harness.ops.maintenance.prune import DAY, prune
+from harness.failures.failure import Failure, Kind, Reason
+from harness.maintenance.prune import DAY, prune
+from harness.outcomes.outcome import Completed
 from harness.schema.migrations import downgrade
 from harness.testing import Jobs
 from tests.rigs.dead_letters import arrival

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from harness.ops.letters.replay import replay
+from harness.maintenance.replay import replay
 from tests.rigs.dead_letters import arrival, message
 from tests.rigs.workers import until
 

@@ -8,13 +8,13 @@ import psycopg2
 import pytest
 from sqlalchemy import event, make_url
 
-from harness.core.outcome import Completed, Deferred, Duplicate
 from harness.db.database import Database
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery.types import Delivery, Timeouts
+from harness.outcomes.outcome import Completed, Deferred, Duplicate
 from harness.schema.migrations import grants
-from harness.store.holders import Holder
-from harness.store.non_atomic_runs import NewFence
+from harness.store.leases.holders import Holder
+from harness.store.running.non_atomic_runs import NewFence
 from harness.store.store import Store
 from tests.delivery.running import deliver, spec_for
 from tests.rigs.dead_letters import arrival

@@ -11,15 +11,15 @@ import tenacity
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from harness.core.failure import Failure, Kind
-from harness.core.message import Message
-from harness.core.outcome import Events, Outcome
-from harness.core.policy import Policy
-from harness.core.validation import Signature
+from harness.arguments.message import Message
+from harness.arguments.validation import Signature
 from harness.db.database import Database
 from harness.delivery.job import Job
 from harness.delivery.types import Delivery, JobSpec, Timeouts
-from harness.ops.letters.replay import discard, replay
+from harness.failures.failure import Failure, Kind
+from harness.failures.policy import Policy
+from harness.maintenance.replay import discard, replay
+from harness.outcomes.outcome import Events, Outcome
 from harness.relay.loop import Relay
 from harness.store.enqueue import Entry
 from harness.store.fence import Key

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from harness.core.outcome import Dead, Deferred, Outcome
+from harness.outcomes.outcome import Dead, Deferred, Outcome
 
 
 def dead(outcome: Outcome) -> int:

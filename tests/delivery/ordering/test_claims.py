@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from harness.core.failure import Reason
-from harness.core.outcome import Completed, Dead, Deferred
 from harness.delivery.context import Context, HandlerCall
 from harness.delivery.external import ExternalAttempt
 from harness.delivery.types import External, JobSpec
+from harness.failures.failure import Reason
+from harness.outcomes.outcome import Completed, Dead, Deferred
 from harness.store.inbox import Caps
 from tests.delivery.ordering.lane import BLOCKS, GOES_ON, LIMITS, Lane
 from tests.delivery.ordering.outcomes import aside, dead

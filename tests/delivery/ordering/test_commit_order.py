@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from harness.core.errors import NotReady, RetryLater
-from harness.core.outcome import Completed, Deferred, Duplicate, Outcome, Stale
+from harness.outcomes.outcome import Completed, Deferred, Duplicate, Outcome, Stale
 from harness.schema.relay_error import HELD_BY_TRANSACTION, WAITS_ITS_TURN
 from harness.store.inbox import InboxRow
 from tests.delivery.ordering.lane import BLOCKS, GOES_ON, LIMITS, Lane

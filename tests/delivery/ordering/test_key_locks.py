@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from sqlalchemy import text
 
-from harness.core.outcome import Completed, Dead
+from harness.outcomes.outcome import Completed, Dead
 from harness.schema.migrations import upgrade
 from harness.schema.relay_error import HELD_BY_TRANSACTION
 from harness.store.key_locks import HeldKey, KeyLocks

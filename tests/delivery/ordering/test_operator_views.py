@@ -6,9 +6,9 @@ import json
 import os
 from datetime import UTC, datetime
 
-from harness.core.outcome import Dead
 from harness.ops.checks import server
 from harness.ops.checks.server import ServerFacts
+from harness.outcomes.outcome import Dead
 from tests.delivery.ordering.lane import BLOCKS, SERVICE, Lane
 from tests.rigs.forked import celery
 from tests.rigs.workers import ROOT

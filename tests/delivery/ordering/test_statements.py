@@ -9,10 +9,10 @@ import pytest
 from celery import Celery
 
 from harness import Harness
+from harness.arguments.message import Message
 from harness.brokers.messages import CONSUMER, DISPATCH, GENERATION, ORDERED, BrokerMessage
 from harness.core.ids import uuid7
-from harness.core.message import Message
-from harness.worker.child import Reply, trace_job
+from harness.worker.pool.child import Reply, trace_job
 from tests.rigs.servers import Postgres
 from tests.rigs.statement_log import app, logging_postgres, statements
 

@@ -17,16 +17,16 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Batch, Harness, JobTask
+from harness.arguments.message import Message
 from harness.brokers.messages import BrokerMessage
 from harness.core.errors import SignatureError
-from harness.core.message import Message
 from harness.db.database import Database
 from harness.features.bundles import child as child_bundles
 from harness.features.bundles import shared_transaction as shared
 from harness.features.bundles.child import run_bundle
 from harness.features.bundles.progress import BundleProgress, map_progress_memory
 from harness.testing import Jobs
-from harness.worker.child import Reply
+from harness.worker.pool.child import Reply
 
 
 @dataclass

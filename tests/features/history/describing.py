@@ -4,7 +4,7 @@ from typing import Any
 
 from kombu.utils.json import dumps
 
-from harness.core.message import Message
+from harness.arguments.message import Message
 from harness.features.history.describe import Describer
 
 

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from sqlalchemy import text
 
-from harness.core.redaction import MASK
+from harness.arguments.redaction import MASK
 from harness.db.database import Database
 from harness.features.history.batches import pack
 from harness.features.history.queries import RunBatches

@@ -13,8 +13,8 @@ from celery import Celery
 from pydantic import SecretStr
 
 from harness import Harness
-from harness.core.message import Message, build_view
-from harness.core.redaction import MASK
+from harness.arguments.message import Message, build_view
+from harness.arguments.redaction import MASK
 from harness.features.history.describe import MAX_ARGUMENTS, Describer, is_plain
 from harness.jobs.masking import Masker
 from tests.features.history.describing import build_message, read

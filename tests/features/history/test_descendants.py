@@ -5,8 +5,8 @@ from uuid import UUID
 
 import pytest
 
-from harness.ops.maintenance import history
-from harness.store.activity import Activity
+from harness.ops.erasing import history
+from harness.store.monitoring.activity import Activity
 from tests.features.history.sample import record, run
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import arrival, message

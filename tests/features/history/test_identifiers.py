@@ -10,8 +10,8 @@ import pytest
 from celery import Celery
 
 from harness import Harness
+from harness.arguments.redaction import MASK
 from harness.core.errors import ConfigError
-from harness.core.redaction import MASK
 from harness.features.history.batches import PackedRuns, unpack
 from harness.features.history.describe import Describer
 from harness.features.history.values import RunFilter, StoredRun, build_keys

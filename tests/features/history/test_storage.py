@@ -14,7 +14,7 @@ from harness.features.history.values import RunFilter, Term, build_keys
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.ops.checks.run import diagnose
-from harness.ops.maintenance import history
+from harness.ops.erasing import history
 from tests.features.history.commands import find, shell
 from tests.features.history.sample import CHECKOUT, record, run, traffic
 from tests.ops.cli.conftest import Shell

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from sqlalchemy import text
 
-from harness.core.redaction import MASK
+from harness.arguments.redaction import MASK
 from harness.schema import migrations
 from tests.campaigns.failover.servers import mock_sqs, sqs_options
 from tests.features.history.shop import RecordingShop

@@ -3,7 +3,7 @@
 import pytest
 from sqlalchemy import text
 
-from harness.core.outcome import Events
+from harness.outcomes.outcome import Events
 from harness.relay.dispatcher import PublishResult
 from harness.worker.sidecars.prefilter import build_prefilter
 from tests.rigs.publishing import assemble_relay

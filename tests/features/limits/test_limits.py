@@ -8,9 +8,9 @@ import tenacity
 from sqlalchemy import text
 
 from harness import Limit, Permanent, Policy, RetryLater
-from harness.core.outcome import Completed, Dead
 from harness.delivery import leases, wait_budget
 from harness.ops.metrics import queries as counts
+from harness.outcomes.outcome import Completed, Dead
 
 BUILDS = Limit("builds", key="{org}", concurrency=2)
 API = Limit("api", key="{org}", rate="6/m", burst=2)

@@ -6,11 +6,11 @@ import pytest
 from sqlalchemy import text
 
 from harness import Limit, UsageError
-from harness.core.outcome import Completed, Deferred
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.features.limits.queries import LimitKeys, Request
 from harness.features.limits.values import Allowance
-from harness.store.holders import Holder
+from harness.outcomes.outcome import Completed, Deferred
+from harness.store.leases.holders import Holder
 from tests.features.limits.lines import SCHEDULED, Line, define, record
 
 ONE = Limit("builds", concurrency=1)

@@ -12,7 +12,7 @@ from harness.features.limits.queries import LimitKeys
 from harness.features.limits.step import HORIZON, pace
 from harness.relay.wake_up import WakeUp
 from harness.store.fence import Key
-from harness.store.waiters import Place
+from harness.store.leases.waiters import Place
 from tests.features.limits.lines import SCHEDULED, Line, define, park
 
 

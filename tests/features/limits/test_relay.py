@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import text
 
 from harness import Limit
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.features.limits import relay_filter as limits_filter
 from harness.features.limits.queries import LimitKeys, Request
 from harness.features.limits.step import LimitsStep
@@ -21,8 +21,8 @@ from harness.features.unique.step import lock_key
 from harness.relay import prefilter
 from harness.relay.pending import Pending
 from harness.store.fence import Key
-from harness.store.holders import Holder
-from harness.store.locks import try_lock
+from harness.store.leases.holders import Holder
+from harness.store.leases.locks import try_lock
 from harness.store.pauses import What
 from tests.features.limits.lines import SCHEDULED, define, line, park
 from tests.rigs.workers import until

@@ -9,17 +9,17 @@ import pytest
 from sqlalchemy import text
 
 from harness import Limit, RetryLater
+from harness.arguments.message import Message
 from harness.brokers.messages import CLAIM, BrokerMessage
-from harness.core.message import Message
-from harness.db import idle
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
+from harness.db.pooling import idle
 from harness.delivery.types import Claim
 from harness.features.bundles import child as child_bundles
 from harness.features.bundles.bundler import Bundle, BundleKey
 from harness.features.bundles.progress import map_progress_memory
 from harness.features.limits.queries import LimitKeys, Request, can_charge_quickly
 from harness.features.limits.values import Allowance
-from harness.store.holders import Holder
+from harness.store.leases.holders import Holder
 from tests.features.limits.lines import Line, define
 from tests.rigs.workers import until
 
@@ -160,7 +160,7 @@ def bundle(app, harness, monkeypatch):
     """Return a bundle whose `run(keys)` has this thread run a job of the task `work` for each key."""
     monkeypatch.setattr(child_bundles, "START_WINDOW", 3600.0)
     monkeypatch.setattr(child_bundles, "QUOTA", SimpleNamespace(remaining=100))
-    monkeypatch.setattr("harness.worker.child.current_app", SimpleNamespace(_get_current_object=lambda: app))
+    monkeypatch.setattr("harness.worker.pool.child.current_app", SimpleNamespace(_get_current_object=lambda: app))
     app.conf.task_ignore_result = True
     map_progress_memory()
     made = Bundle(MagicMock(running=set(), consumer=MagicMock(app=app)), BundleKey(1, 1, None))

@@ -9,9 +9,9 @@ import pytest
 from celery import Celery
 
 from harness import Harness
+from harness.maintenance.prune import DAY, prune
+from harness.maintenance.replay import replay
 from harness.ops.letters.edit import edit
-from harness.ops.letters.replay import replay
-from harness.ops.maintenance.prune import DAY, prune
 from harness.store.dead_letters import Destination
 from tests.rigs.workers import until
 

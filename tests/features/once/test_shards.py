@@ -6,8 +6,8 @@ from uuid import uuid4
 
 import pytest
 
+from harness.maintenance.replay import replay
 from harness.ops.letters.edit import edit
-from harness.ops.letters.replay import replay
 from harness.store.dead_letters import Destination
 from tests.delivery.non_atomic.site import Site
 from tests.ops.cli.conftest import Shell

@@ -10,9 +10,9 @@ from redis import Redis
 from sqlalchemy.orm import Session
 
 from harness import Harness, RedisStream
-from harness.core.outcome import Event
 from harness.features.sources.intake import Intake
 from harness.features.sources.subscription import HeldMessage
+from harness.outcomes.outcome import Event
 from tests.rigs.workers import State
 
 GROUP = "billing"

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from harness import DeadLetterQueue, Harness, UsageError
 from harness.features.sources.intake import Intake
-from harness.ops.letters.replay import replay_many
+from harness.maintenance.replay import replay_many
 from harness.store.store import Store
 from tests.features.sources.intake import drain
 from tests.rigs.workers import State

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from harness import DeadLetterQueue, Fields, Harness, PubSub, RedisStream, UsageError
 from harness.features.sources.subscription import Origin
-from harness.ops.letters.replay import replay_many
+from harness.maintenance.replay import replay_many
 from harness.store.store import Store
 from tests.features.sources.intake import drain, receiver
 from tests.rigs.workers import State

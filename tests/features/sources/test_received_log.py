@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from harness import Harness, Incoming
 from harness.features.sources.incoming import Received
-from harness.ops.maintenance.actions import run_prune
+from harness.ops.periodic.actions import run_prune
 from tests.ops.cli.conftest import Shell
 from tests.rigs.workers import State
 

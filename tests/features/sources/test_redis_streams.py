@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from harness import RedisStream, UsageError, reclaim_stale
-from harness.core.outcome import Reclaimed
 from harness.features.sources.redis_streams import StreamEntry, StreamGroup, connect, trim
-from harness.ops.letters.replay import replay_many
+from harness.maintenance.replay import replay_many
+from harness.outcomes.outcome import Reclaimed
 from harness.store.store import Store
 from tests.features.sources.streams import GROUP, Stream
 

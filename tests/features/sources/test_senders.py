@@ -31,15 +31,15 @@ from harness import (
     RedisStream,
     reclaim_stale,
 )
+from harness.arguments.message import Message
 from harness.brokers.messages import BrokerMessage, decode_arguments
-from harness.core.message import Message
 from harness.db.errors import DatabaseUnavailable
 from harness.features.sources.incoming import receive_steps
 from harness.features.sources.intake import MAX_FAILURES
 from harness.features.sources.readers import FORM
 from harness.features.sources.subscription import read_message
-from harness.jobs.enqueue import run_steps
-from harness.ops.maintenance.actions import run_prune, run_sweep
+from harness.jobs.send.enqueue import run_steps
+from harness.ops.periodic.actions import run_prune, run_sweep
 from harness.store.inbox import load_message
 from tests.features.sources.intake import drain, receiver
 from tests.features.sources.webhooks import JSON, Answer, one, signed

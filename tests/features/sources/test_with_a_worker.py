@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.ops.letters.replay import replay_many
+from harness.maintenance.replay import replay_many
 from harness.store.store import Store
 from tests.features.sources.conftest import ReceiverRig
 from tests.features.sources.running import message

@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.ops.letters.replay import replay
+from harness.maintenance.replay import replay
 from tests.features.status.site import open_site
 from tests.rigs.workers import until
 from tests.transaction.adapters import ALL

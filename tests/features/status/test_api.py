@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session
 
 from harness import Cancelled, Harness, Job, JobState, Progress, UsageError
 from harness.features.status.queries import STATUS_COLUMNS
+from harness.maintenance.replay import replay
 from harness.ops.jobs.cancel import _Canceller
-from harness.ops.letters.replay import replay
-from harness.ops.maintenance.actions import run_prune
+from harness.ops.periodic.actions import run_prune
 from harness.schema.tables import tables_of
 from harness.store.state import Classifier
 from harness.testing import Jobs

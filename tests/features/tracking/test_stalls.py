@@ -9,9 +9,9 @@ from sqlalchemy import text
 
 from harness import Harness
 from harness.core.errors import DeadLetterClosed
+from harness.maintenance.replay import replay
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
-from harness.ops.letters.replay import replay
 from tests.features.tracking.shop import Shop
 from tests.rigs.freezing import frozen_after_update
 from tests.rigs.workers import until

@@ -6,9 +6,9 @@ from sqlalchemy import text
 
 from harness import NotReady, Policy, RetryLater, Unique
 from harness.brokers.messages import get_priority
-from harness.core.outcome import Completed, Dead, Deferred
 from harness.features.unique.queries import UniqueJobs
 from harness.features.unique.relay_filter import UniqueFilter
+from harness.outcomes.outcome import Completed, Dead, Deferred
 from harness.store.fence import Key
 from tests.features.limits.lines import line
 from tests.features.unique.definitions import attempts, define, fail, refuse_first_version

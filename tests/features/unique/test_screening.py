@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from harness import Unique
-from harness.core.outcome import Completed, Deferred, Duplicate
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
 from harness.features.unique.step import UniqueStep
-from harness.store.holders import Holder
+from harness.outcomes.outcome import Completed, Deferred, Duplicate
+from harness.store.leases.holders import Holder
 from tests.delivery.running import DELIVERY, Killed, never, throw
 from tests.rigs.dead_letters import SERVICE, arrival
 

@@ -7,11 +7,11 @@ import tenacity
 from sqlalchemy import text
 
 from harness import Permanent, Policy, Unique
-from harness.core.outcome import Completed, Dead, Deferred
 from harness.features.unique.queries import UniqueJobs
+from harness.maintenance.replay import replay
 from harness.ops.jobs import steer
 from harness.ops.letters.edit import edit
-from harness.ops.letters.replay import replay
+from harness.outcomes.outcome import Completed, Dead, Deferred
 from harness.relay.reaper import Reaper
 from harness.store.dead_letters import Destination
 from tests.features.unique.definitions import attempts, define, fail, refuse_first_version

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.core.errors import HarnessError, UsageError
-from harness.jobs.entry import EnqueueOptions, build_signature_entry
+from harness.jobs.send.entry import EnqueueOptions, build_signature_entry
 from harness.store.enqueue import _row
 
 UNUSUAL_VALUES: list[Any] = [

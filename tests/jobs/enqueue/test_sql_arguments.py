@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 
 from harness import ConflictingJob
-from harness.core.message import digest
+from harness.arguments.message import digest
 from harness.store.fence import FenceState, Key
 from tests.jobs.enqueue.conftest import Shop
 

@@ -11,8 +11,8 @@ from celery import Celery
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, field_validator
 
 from harness import Harness
-from harness.core import marks
-from harness.core.serialization import write_marked
+from harness.arguments import marks
+from harness.arguments.serialization import write_marked
 
 
 class Item(BaseModel):

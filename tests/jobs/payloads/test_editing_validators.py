@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field, PrivateAttr, TypeAdapter, model_validator
 
 from harness import Harness
 from harness.brokers.messages import decode_arguments
-from harness.jobs.entry import NO_OPTIONS, make_entry
+from harness.jobs.send.entry import NO_OPTIONS, make_entry
 from tests.jobs.payloads.editing import EDITS, add_tenant, as_tenant, build_data, build_shapes, scale
 
 

@@ -17,9 +17,9 @@ from sqlalchemy.orm import Session, registry
 from starlette.datastructures import Headers
 
 from harness import Attached, Harness, Unique
-from harness.core import marks, models
+from harness.arguments import marks, models
+from harness.arguments.message import digest
 from harness.core.errors import ConflictingJob
-from harness.core.message import digest
 from harness.features.unique.step import UniqueStep
 from harness.testing import Jobs
 from tests.jobs.payloads.app import build

@@ -4,7 +4,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from harness import Permanent
-from harness.core import marks
+from harness.arguments import marks
 from harness.jobs.masking import Masker
 from tests.testing.conftest import app, harness, harness_app, harness_database_url
 

@@ -7,9 +7,9 @@ import pytest
 from celery import chord, group
 
 from harness.brokers import arguments
+from harness.maintenance.replay import replay
 from harness.ops.letters import edit as editing
 from harness.ops.letters.edit import build_form, edit
-from harness.ops.letters.replay import replay
 from tests.jobs.payloads.app import build
 from tests.jobs.payloads.cases import CASES, DAY, Update, describe
 from tests.rigs.workers import ForkedWorker, State, until

@@ -23,12 +23,12 @@ from pydantic import (
 )
 
 from harness import Attached
+from harness.arguments import marks
+from harness.arguments.digest import arguments_match, json_digest
+from harness.arguments.message import Message, digest
+from harness.arguments.validation import Signature
 from harness.canvas.step import decode_result, encode_result
-from harness.core import marks
-from harness.core.digest import arguments_match, json_digest
 from harness.core.errors import InvalidPayload
-from harness.core.message import Message, digest
-from harness.core.validation import Signature
 from tests.jobs.payloads.cases import DAY, Order, Patch, Price, Update, describe, generate_case
 
 

@@ -11,7 +11,7 @@ from django.db import connection
 from tenant_schemas_celery.app import CeleryApp
 
 from harness import Harness, JobTask
-from harness.core.totals import BEAT_ENTRY
+from harness.outcomes.totals import BEAT_ENTRY
 
 app = CeleryApp("shop")
 app.conf.redbeat_redis_url = app.conf.broker_url

@@ -17,7 +17,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.ops.adoption import steps
 from harness.ops.adoption.observer import Observer
 from harness.ops.adoption.profile import Profile
-from harness.ops.cli import adopt
+from harness.ops.cli.service import adopt
 from harness.runtime import Runtime
 from tests.project.docs.pages import PAGES
 

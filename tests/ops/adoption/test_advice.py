@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.core.failure import Reason
+from harness.failures.failure import Reason
 from harness.ops.adoption.observer import BURST
 from tests.features.tracking.shop import Shop
 from tests.rigs.dead_letters import SERVICE

@@ -2,9 +2,9 @@
 
 import time
 
-from harness.core.totals import Successes
-from harness.store.activity import Activity
-from harness.store.heartbeats import RELAY, WATCH, current_relays
+from harness.outcomes.totals import Successes
+from harness.store.monitoring.activity import Activity
+from harness.store.monitoring.heartbeats import RELAY, WATCH, current_relays
 from tests.rigs.dead_letters import SERVICE
 
 NO_BEAT = "silent:beat:harness.replay"

@@ -16,16 +16,16 @@ from standardwebhooks import Webhook
 from harness.app import Harness
 from harness.core import failpoints as hooks
 from harness.core.errors import ConfigError
-from harness.core.failure import Reason
-from harness.core.outcome import Events
 from harness.db.errors import DatabaseUnavailable
+from harness.failures.failure import Reason
+from harness.maintenance.replay import discard_many
 from harness.ops.alerts import alerter as alerts
 from harness.ops.alerts import channels
 from harness.ops.alerts.alerter import deliver, evaluate, watch_alerts
 from harness.ops.alerts.queries import CLOSED, OPENED, Alerts
 from harness.ops.audit.seals import seal
-from harness.ops.letters.replay import discard_many
-from harness.store.heartbeats import RELAY
+from harness.outcomes.outcome import Events
+from harness.store.monitoring.heartbeats import RELAY
 from tests.ops.alerts.alerting import OLD_SECRET, SECRET, Make, better_stack, later, make, run, webhook
 from tests.project.docs.pages import DOCS, blocks
 from tests.rigs.alert_receivers import Answer, BetterStack, Receiver

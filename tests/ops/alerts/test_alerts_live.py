@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
-from harness.core.outcome import Events
 from harness.db.database import Database
-from harness.ops.letters.replay import replay
+from harness.maintenance.replay import replay
+from harness.outcomes.outcome import Events
 from harness.store.store import Store
 from tests.campaigns.watch.alerts import campaign
 from tests.rigs.alert_receivers import Receiver

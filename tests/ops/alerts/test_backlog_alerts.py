@@ -3,7 +3,7 @@
 import pytest
 
 from harness.schema.relay_error import PAUSED
-from harness.worker.queues import QueueStats
+from harness.worker.reporting.queues import QueueStats
 from tests.ops.alerts.alerting import open_alerts
 from tests.rigs.waiting_jobs import BEHIND_A_BACKLOG, add, add_to_outbox, set_aside
 

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from harness.core.failure import Reason
+from harness.failures.failure import Reason
 from harness.ops.access.identity import Permission
 from harness.ops.metrics.collector import ServiceMetrics, exposition
 from tests.ops.alerts.alerting import open_alerts

@@ -6,10 +6,10 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.observe import report_forgotten
+from harness.observe.reports import report_forgotten
 from harness.ops.alerts.alerter import evaluate
-from harness.store.shared_counts import MANY
-from harness.worker.queues import measure_inbox
+from harness.store.monitoring.shared_counts import MANY
+from harness.worker.reporting.queues import measure_inbox
 from tests.ops.metrics.scraping import scrape
 from tests.rigs.dead_letters import SERVICE
 from tests.rigs.waiting_jobs import add

@@ -11,8 +11,8 @@ from harness.ops.alerts.notifications import reconcile
 from harness.ops.alerts.queries import Alerts
 from harness.ops.metrics import health
 from harness.ops.metrics.collector import ServiceMetrics, exposition
-from harness.store.heartbeats import BEAT, BEAT_ITSELF, RELAY, WATCH
-from harness.worker.queues import QueueStats
+from harness.store.monitoring.heartbeats import BEAT, BEAT_ITSELF, RELAY, WATCH
+from harness.worker.reporting.queues import QueueStats
 from tests.ops.alerts.activity import NO_BEAT, lose_worker, report, seen, succeed
 from tests.ops.alerts.activity import run as running
 from tests.ops.alerts.alerting import make, run, webhook  # noqa: F401

@@ -4,13 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.core.totals import MIN_RUNS, Successes, TaskTotals
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.ops.access.identity import Permission
 from harness.ops.metrics.collector import ServiceMetrics, exposition
-from harness.store.activity import MAX_LISTED, Activity
-from harness.store.locks import LockLabel, try_lock
-from harness.worker.activity import _select_listed
+from harness.outcomes.totals import MIN_RUNS, Successes, TaskTotals
+from harness.store.leases.locks import LockLabel, try_lock
+from harness.store.monitoring.activity import MAX_LISTED, Activity
+from harness.worker.reporting.activity import _select_listed
 from tests.ops.alerts.activity import report, run, succeed
 from tests.ops.alerts.alerting import open_alerts
 from tests.ops.console.conftest import console, start  # noqa: F401

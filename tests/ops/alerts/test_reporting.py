@@ -7,9 +7,9 @@ from celery import Celery
 
 from harness import Harness
 from harness.core.errors import ConfigError
+from harness.maintenance.replay import discard_many
 from harness.ops.alerts import alerter as alerts
 from harness.ops.audit.seals import seal
-from harness.ops.letters.replay import discard_many
 from harness.ops.metrics import health
 from tests.ops.alerts.alerting import better_stack, later, make, run, webhook  # noqa: F401
 from tests.rigs.alert_receivers import BetterStack, Receiver

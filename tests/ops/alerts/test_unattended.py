@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.worker.queues import QueueStats
+from harness.worker.reporting.queues import QueueStats
 from tests.ops.alerts.activity import report
 from tests.ops.alerts.alerting import open_alerts
 from tests.rigs.dead_letters import SERVICE

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from harness.core.outcome import Event, JobDead
-from harness.observe import report, report_forgotten
+from harness.observe.reports import report, report_forgotten
+from harness.outcomes.outcome import Event, JobDead
 from tests.rigs.dead_letters import SERVICE, Place
 
 LATER = "UPDATE core.dead_letters SET updated_at = now() - interval '2 minutes'"

@@ -23,10 +23,10 @@ import pytest
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import IntegrityError
 
+from harness.maintenance.prune import prune
+from harness.maintenance.replay import discard, replay, replay_many
 from harness.ops.audit import seals as audit_seals
 from harness.ops.jobs.cancel import cancel
-from harness.ops.letters.replay import discard, replay, replay_many
-from harness.ops.maintenance.prune import prune
 from harness.schema.migrations import grants
 from harness.store.audit import Action
 from harness.store.fence import Key
@@ -291,7 +291,7 @@ def test_verify_shows_progress_on_a_terminal(place: Place, shell: Shell, monkeyp
     monkeypatch.setattr(audit_seals, "BATCH", 4)
     fill(place)
     assert shell("audit", "verify").stderr == ""
-    monkeypatch.setattr("harness.ops.cli.audit.sys", SimpleNamespace(stderr=SimpleNamespace(isatty=lambda: True)))
+    monkeypatch.setattr("harness.ops.cli.data.audit.sys", SimpleNamespace(stderr=SimpleNamespace(isatty=lambda: True)))
     assert shell("audit", "verify").stderr.replace("\r", "\n").split("\n") == ["4 rows read", "6 rows read", ""]
 
 

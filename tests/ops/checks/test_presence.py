@@ -11,8 +11,8 @@ from sqlalchemy import event
 
 from harness import Harness
 from harness.features.sources.receiver import ReceiverHeartbeats
-from harness.ops.maintenance.prune import prune
-from harness.store.heartbeats import HeartbeatSender
+from harness.maintenance.prune import prune
+from harness.store.monitoring.heartbeats import HeartbeatSender
 from tests.ops.checks.rig import checked_app
 from tests.rigs.dead_letters import Place
 from tests.rigs.publishing import assemble_relay, row_by_row
@@ -51,7 +51,7 @@ def test_missing_relay_is_reported(place: Place) -> None:
 
 
 def test_relay_heartbeats_are_throttled(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("harness.store.heartbeats.EVERY", 3600.0)
+    monkeypatch.setattr("harness.store.monitoring.heartbeats.EVERY", 3600.0)
     written: list[str] = []
 
     @event.listens_for(place.database.engine, "before_cursor_execute")
@@ -65,7 +65,7 @@ def test_relay_heartbeats_are_throttled(place: Place, monkeypatch: pytest.Monkey
 
 
 def test_heartbeat_failure_does_not_stop_the_relay(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("harness.store.heartbeats.EVERY", 0.0)
+    monkeypatch.setattr("harness.store.monitoring.heartbeats.EVERY", 0.0)
     place.run("ALTER TABLE core.presence ADD CHECK (false)")
     place.wait("a")
     relay(place)
@@ -112,7 +112,7 @@ def test_receiver_sends_one_throttled_heartbeat_per_source(place: Place, monkeyp
         age(place, 300)
         sign.send(["github", "orders"])
         assert place.one("SELECT count(*) FROM core.presence WHERE seen_at > now() - interval '100 s'") == 0
-        monkeypatch.setattr("harness.store.heartbeats.EVERY", 0.0)
+        monkeypatch.setattr("harness.store.monitoring.heartbeats.EVERY", 0.0)
         ReceiverHeartbeats(checked.harness).send(["github", "orders"])
         assert place.one("SELECT count(*) FROM core.presence WHERE seen_at > now() - interval '100 s'") == 2
 

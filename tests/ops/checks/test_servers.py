@@ -31,8 +31,8 @@ from harness.ops.checks.rabbitmq import _api
 from harness.ops.checks.run import CHECKS, diagnose, run_check
 from harness.schema import revisions
 from harness.schema.migrations import downgrade
-from harness.store.activity import Activity
 from harness.store.key_locks import HeldKey, Transaction
+from harness.store.monitoring.activity import Activity
 from tests.ops.checks.rig import CheckedApp, checked_app, named, start
 from tests.rigs.dead_letters import Place
 from tests.rigs.forked import celery

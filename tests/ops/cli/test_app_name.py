@@ -9,11 +9,11 @@ import sys
 import pytest
 
 from harness.core.errors import ConfigError, InvalidPayload, NotReady
-from harness.core.outcome import JobDead
 from harness.core.text import with_app
-from harness.observe import log_event
+from harness.observe.reports import log_event
 from harness.ops.checks.finding import Diagnosis, Severity
 from harness.ops.console.view import named, plain_page
+from harness.outcomes.outcome import JobDead
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 

@@ -5,13 +5,13 @@ import random
 import re
 from datetime import UTC, datetime
 
-from harness.core.state import STATES
 from harness.ops.access.identity import Permission
-from harness.ops.console.forms import HANDLERS
 from harness.ops.console.pages import PAGES
+from harness.ops.console.views.forms import HANDLERS
 from harness.ops.letters.bulk import drive
 from harness.ops.letters.causes import count_causes
-from harness.store.activity import Activity
+from harness.outcomes.state import STATES
+from harness.store.monitoring.activity import Activity
 from tests.features.history.sample import record, run
 from tests.rigs.dead_letters import SERVICE, arrival, message
 

@@ -4,13 +4,13 @@ import html
 import re
 import time
 
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.features.status.queries import JobColumns, Statuses, StopRequest
 from harness.ops.jobs import steer
 from harness.relay.leasing import Dispatch
-from harness.store.activity import Activity
 from harness.store.fence import FenceState, Key
-from harness.store.holders import RUN, Holder
+from harness.store.leases.holders import RUN, Holder
+from harness.store.monitoring.activity import Activity
 from harness.store.pauses import What
 from tests.rigs.dead_letters import SERVICE, arrival
 

@@ -10,7 +10,8 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.features.history import recorder
-from harness.worker import activity, bootsteps
+from harness.worker import bootsteps
+from harness.worker.reporting import activity
 
 
 def create_app(broker, database, folder, history):

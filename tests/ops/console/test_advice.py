@@ -5,15 +5,15 @@ from contextlib import closing
 import pytest
 from celery.app.task import Context
 
+from harness.arguments.message import Message
 from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.canvas.callbacks import Callbacks
-from harness.core.failure import Reason
-from harness.core.message import Message
-from harness.core.outcome import Duplicate
-from harness.core.reasons import AFTER_COMMIT
+from harness.failures.failure import Reason
+from harness.failures.reasons import AFTER_COMMIT
 from harness.ops.access.identity import Permission
 from harness.ops.alerts.alerter import _cause_alerts
 from harness.ops.letters.causes import count_causes
+from harness.outcomes.outcome import Duplicate
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from harness.core.failure import Reason
+from harness.failures.failure import Reason
+from harness.maintenance.replay import replay
 from harness.ops.access.identity import Permission
 from harness.ops.errors import NotFound
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.letters.causes import CauseReader, count_causes
-from harness.ops.letters.replay import replay
 from tests.ops.console.conftest import Console
 from tests.rigs.dead_letters import SERVICE, Place
 
@@ -114,8 +114,8 @@ def test_causes_omit_hidden_dead_letters(console: Console, place: Place) -> None
     ],
 )
 def test_overview_accounts_for_causes_beyond_its_limits(console, place, monkeypatch, age, read, expected):
-    monkeypatch.setattr("harness.ops.console.overview.MAX_CAUSES", 2)
-    monkeypatch.setattr("harness.ops.console.overview.MAX_READ", read)
+    monkeypatch.setattr("harness.ops.console.views.overview.MAX_CAUSES", 2)
+    monkeypatch.setattr("harness.ops.console.views.overview.MAX_READ", read)
     for number in range(5):
         place.dead(f"j{number}", task=f"task{number}")
     count_causes(place.database, place.store, SERVICE)

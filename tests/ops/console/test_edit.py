@@ -14,8 +14,8 @@ from kombu.serialization import dumps, loads
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Reason
-from harness.core.redaction import MASK
+from harness.arguments.redaction import MASK
+from harness.failures.failure import Reason
 from harness.ops.access.identity import Permission
 from harness.store.audit import Action
 from harness.store.fence import FenceState

@@ -14,9 +14,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from kombu.utils.json import dumps
 
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.message import Message, jsonable
-from harness.core.redaction import MASK, mask_by_name, mask_by_repr, mask_text
+from harness.arguments.message import Message, jsonable
+from harness.arguments.redaction import MASK, mask_by_name, mask_by_repr, mask_text
+from harness.failures.failure import Failure, Kind, Reason
 from harness.jobs.masking import Masker
 from harness.ops.access.identity import Permission
 from harness.ops.letters.causes import CauseReader

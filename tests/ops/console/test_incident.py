@@ -22,7 +22,7 @@ def sign_up(email, password, profile): ...
 
 @pytest.fixture
 def console(start, place, redis_url, tmp_path, monkeypatch):
-    monkeypatch.setattr("harness.worker.queues.BROKER_TIMEOUT", 60)
+    monkeypatch.setattr("harness.worker.reporting.queues.BROKER_TIMEOUT", 60)
     made: Console = start(alert_retrying=10, alert_latency="5m")
     made.celery.conf.update(broker_url=redis_url, task_default_queue="jobs", task_routes={"report": "reports"})
     worker = ForkedWorker(redis_url, place.url, tmp_path / "log")

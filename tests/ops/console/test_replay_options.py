@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from harness.core.failure import Reason
-from harness.core.reasons import TRACKED
+from harness.failures.failure import Reason
+from harness.failures.reasons import TRACKED
 from harness.ops.access.identity import Permission
 from harness.ops.letters.bulk import drive
 from harness.store.fence import FenceState

@@ -19,17 +19,17 @@ from kombu.serialization import dumps as serialize
 from kombu.utils.json import dumps
 from pydantic import BaseModel, Field, SecretStr, TypeAdapter, ValidationError
 
+from harness.arguments.message import Message, build_view, jsonable
+from harness.arguments.redaction import MASK, build_scrubber, mask_by_hint, mask_by_name, mask_by_repr
+from harness.arguments.reprs import with_reprs
 from harness.brokers.messages import unpacked_body
-from harness.core.failure import Failure, Kind, Reason, classify
-from harness.core.message import Message, build_view, jsonable
-from harness.core.outcome import Dead
-from harness.core.redaction import MASK, build_scrubber, mask_by_hint, mask_by_name, mask_by_repr
-from harness.core.reprs import with_reprs
+from harness.failures.failure import Failure, Kind, Reason, classify
 from harness.jobs.masking import Masker
-from harness.observe import build_event, send_to_sentry
+from harness.observe.reports import build_event, send_to_sentry
 from harness.ops.access.identity import Permission
 from harness.ops.jobs.running import RunningJob
 from harness.ops.letters.causes import count_causes
+from harness.outcomes.outcome import Dead
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, arrival, message
 

@@ -161,7 +161,7 @@ class Shop:
 
 @pytest.fixture(params=["ids", False], ids=["history", "no history"])
 def shop(request, redis_url, database, tmp_path, monkeypatch):
-    monkeypatch.setattr("harness.worker.queues.BROKER_TIMEOUT", 60)
+    monkeypatch.setattr("harness.worker.reporting.queues.BROKER_TIMEOUT", 60)
     with ExitStack() as stack:
         yield Shop(stack, redis_url, database, tmp_path, request.param)
 

@@ -11,12 +11,12 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Reason
-from harness.core.state import STATES, Blocker, Wait
+from harness.failures.failure import Reason
 from harness.features.status.queries import STATUS_COLUMNS
 from harness.ops.access.identity import Permission
 from harness.ops.alerts.alerter import evaluate
 from harness.ops.metrics.collector import ServiceMetrics
+from harness.outcomes.state import STATES, Blocker, Wait
 from harness.schema.relay_error import HELD_BY_TRANSACTION
 from harness.schema.tables import tables_of
 from harness.store.state import Classifier
@@ -173,7 +173,7 @@ def console(start):
 
 @pytest.fixture
 def shell(place, monkeypatch):
-    monkeypatch.setattr("harness.ops.cli.job._find_workers", lambda app, job_id: {})  # no worker would answer
+    monkeypatch.setattr("harness.ops.cli.jobs.job._find_workers", lambda app, job_id: {})  # no worker would answer
     shell = Shell(place.url)
     yield shell
     shell.close()

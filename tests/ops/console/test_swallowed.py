@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from harness.core.failure import Reason
+from harness.failures.failure import Reason
 from harness.ops.access.identity import Permission
 from harness.ops.letters.bulk import drive
 from harness.ops.letters.causes import count_causes

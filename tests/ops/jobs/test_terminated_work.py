@@ -8,7 +8,7 @@ from functools import partial
 import psutil
 import pytest
 
-from harness.db import cancel
+from harness.db.timeouts import cancel
 from harness.worker.stopping.reports import MAY_HAVE_COMMITTED
 from tests.ops.jobs.terminating import is_alive, is_writing, open_writing_site, start_writing
 from tests.rigs.proxy import Proxy

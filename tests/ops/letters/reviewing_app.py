@@ -8,7 +8,7 @@ from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from harness import Harness, Incoming, Job, Permanent, Policy
-from harness.core.outcome import Relayed
+from harness.outcomes.outcome import Relayed
 from tests.project.docs.pages import DOCS, blocks
 from tests.rigs.apps.adapters import create_harness, get_adapter
 

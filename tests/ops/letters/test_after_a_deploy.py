@@ -14,8 +14,8 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.core.failure import Reason
-from harness.core.reasons import ADVICE
+from harness.failures.failure import Reason
+from harness.failures.reasons import ADVICE
 from harness.ops.access.identity import HIGHEST, Identity, Permission
 from harness.ops.admin import Admin
 from harness.ops.letters.bulk_queries import BulkRequest

@@ -12,10 +12,10 @@ from datetime import timedelta
 import pytest
 
 from harness.core import failpoints as hooks
-from harness.core.failure import Reason
-from harness.core.outcome import Events
+from harness.failures.failure import Reason
+from harness.maintenance.replay import discard, replay
 from harness.ops.letters.cause_queries import Cause, Causes, State
-from harness.ops.letters.replay import discard, replay
+from harness.outcomes.outcome import Events
 from harness.schema.migrations import downgrade, grants, upgrade
 from harness.store.fence import Key
 from tests.rigs.dead_letters import SERVICE, Place

@@ -4,9 +4,9 @@ from contextlib import closing
 
 import pytest
 
+from harness.arguments.redaction import MASK
 from harness.core.errors import NotConfirmed
-from harness.core.failure import Reason
-from harness.core.redaction import MASK
+from harness.failures.failure import Reason
 from harness.store.fence import FenceState
 from tests.ops.cli.conftest import Shell
 

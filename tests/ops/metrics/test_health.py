@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from harness.store.heartbeats import RELAY
+from harness.store.monitoring.heartbeats import RELAY
 from tests.ops.alerts.activity import lose_worker, report, run, succeed
 from tests.ops.alerts.alerting import open_alerts
 from tests.ops.cli.conftest import Shell

@@ -20,12 +20,12 @@ from sqlalchemy.orm import Session
 
 from harness import Limit
 from harness.app import Harness
-from harness.core.failure import Reason
 from harness.core.task_names import PRUNE, REPLAY
+from harness.failures.failure import Reason
 from harness.features.sources.dead_letter_queues import DeadLetterQueue
 from harness.ops.metrics import collector as metrics
 from harness.ops.metrics.collector import PARTS, ServiceMetrics, exposition
-from harness.store.heartbeats import HeartbeatSender, receiver_name
+from harness.store.monitoring.heartbeats import HeartbeatSender, receiver_name
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, Place
 from tests.rigs.forked import Forked
@@ -284,7 +284,7 @@ def test_command_prints_the_metrics(place: Place, monkeypatch: pytest.MonkeyPatc
     unavailable = Shell(f"postgresql://{UNREACHABLE}/x")
     assert 'harness_scrape_success{part="inbox",service="billing"} 0.0' in unavailable("metrics", code=4).stdout
     unavailable.close()
-    monkeypatch.setattr("harness.ops.cli.serve.find_spec", lambda name: None)
+    monkeypatch.setattr("harness.ops.cli.service.serve.find_spec", lambda name: None)
     assert "pip install 'prometheus-client" in shell("metrics", code=1).stderr
 
 

@@ -15,9 +15,9 @@ from celery import Celery
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_openmetrics
 
 from harness import Harness
-from harness.core.outcome import MessageReceived, Relayed, Swept, Times
 from harness.ops.metrics.port import STUCK, Port
-from harness.worker.counters import HANDLER, RELAY_DELAY, RELAYED, EventCounter, WorkerCounts
+from harness.outcomes.outcome import MessageReceived, Relayed, Swept, Times
+from harness.worker.reporting.counters import HANDLER, RELAY_DELAY, RELAYED, EventCounter, WorkerCounts
 from tests.ops.metrics.scraping import WorkerPort
 from tests.rigs.servers import Service
 from tests.rigs.workers import ROOT, ForkedWorker, State, Worker, until

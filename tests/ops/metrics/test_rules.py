@@ -13,7 +13,7 @@ from ruamel.yaml import YAML
 from harness.ops.cli.main import harness as commands
 from harness.ops.metrics.collector import KINDS, METRICS, OPEN_STATUSES
 from harness.ops.metrics.queries import INBOX_STATES
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY
+from harness.store.monitoring.heartbeats import BEAT, RECEIVER, RELAY
 
 FILE = Path(__file__).resolve().parents[3] / "deploy" / "prometheus" / "rules.yml"
 RULES: list[dict[str, Any]] = YAML(typ="safe").load(FILE)["groups"][0]["rules"]

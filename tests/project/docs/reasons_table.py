@@ -2,8 +2,8 @@
 
 import re
 
-from harness.core.failure import Reason
-from harness.core.reasons import ADVICE
+from harness.failures.failure import Reason
+from harness.failures.reasons import ADVICE
 from tests.project.docs.pages import DOCS
 
 PAGE = DOCS / "howto" / "runbook.md"

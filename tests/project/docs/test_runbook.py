@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from click.shell_completion import split_arg_string
 
-from harness.core.failure import Reason
-from harness.core.reasons import ADVICE
+from harness.failures.failure import Reason
+from harness.failures.reasons import ADVICE
 from tests.ops.cli.conftest import Shell
 from tests.project.docs import reasons_table
 from tests.project.docs.pages import DOCS, blocks, normalize

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import harness
-from harness.core.failure import Reason
-from harness.core.outcome import JobDead, JobDeferred, JobDuplicate, JobStale
-from harness.observe import log_event
+from harness.failures.failure import Reason
+from harness.observe.reports import log_event
+from harness.outcomes.outcome import JobDead, JobDeferred, JobDuplicate, JobStale
 from tests.project.docs.pages import DOCS
 
 PAGE = DOCS / "howto" / "troubleshooting.md"

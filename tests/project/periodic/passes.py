@@ -18,14 +18,14 @@ from harness.ops.alerts.missed import ScheduleWatcher
 from harness.ops.audit.seals import seal
 from harness.ops.beat import BeatReporter
 from harness.ops.letters.causes import count_causes
-from harness.ops.maintenance.overdue import run_if_overdue
-from harness.ops.maintenance.tasks import MaintenanceTasks
 from harness.ops.metrics.health import check_health
+from harness.ops.periodic.overdue import run_if_overdue
+from harness.ops.periodic.tasks import MaintenanceTasks
 from harness.ops.watch_survey import WatchSurvey
 from harness.transport.broadcasts import Broadcasts
 from harness.transport.feed import Feed
 from harness.transport.routing import Router
-from harness.worker.activity import WorkerActivity
+from harness.worker.reporting.activity import WorkerActivity
 from harness.worker.sidecars.election import Candidate
 from harness.worker.sidecars.relay import build_relay
 from tests.ops.metrics.scraping import scrape

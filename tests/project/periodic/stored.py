@@ -5,7 +5,7 @@ from dataclasses import replace
 from harness.brokers.properties import ROUTE
 from harness.schema.relay_error import PAUSED, WAITS_FOR, WAITS_ITS_TURN
 from harness.schema.tables import outbox_service
-from harness.store.holders import SLOT
+from harness.store.leases.holders import SLOT
 from tests.rigs.dead_letters import SERVICE, Place, arrival, message
 
 _OWN = f"'{SERVICE}'"

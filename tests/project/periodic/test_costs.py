@@ -15,7 +15,7 @@ from harness import Harness
 from harness.core import failpoints
 from harness.ops.alerts import alerter
 from harness.relay import lane_search
-from harness.store.shared_counts import MANY
+from harness.store.monitoring.shared_counts import MANY
 from tests.project.periodic import names, stored
 from tests.project.periodic.passes import PASSES, catch_up
 from tests.rigs.dead_letters import SERVICE

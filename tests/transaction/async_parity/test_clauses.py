@@ -11,7 +11,7 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded as Limit
 from typeguard import typechecked
 
-from harness.db import event_loop
+from harness.db.pooling import event_loop
 from harness.transaction.guesses.soft_limit import run_handler
 
 STOPS = (KeyboardInterrupt, asyncio.CancelledError)

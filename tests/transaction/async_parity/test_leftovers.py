@@ -20,7 +20,7 @@ from sqlalchemy import NullPool, create_engine, make_url, orm, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from harness import Harness, Job, TransactionRefused, UsageError
-from harness.db import event_loop
+from harness.db.pooling import event_loop
 
 TENANT = ContextVar("tenant", default="none")
 SESSION = ContextVar("session")

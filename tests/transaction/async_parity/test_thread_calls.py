@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from harness.db import event_loop
+from harness.db.pooling import event_loop
 from harness.transaction.guesses import tasks
 from harness.transaction.guesses.soft_limit import run_handler
 

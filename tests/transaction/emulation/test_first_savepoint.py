@@ -9,9 +9,9 @@ import pytest
 from sqlalchemy import NullPool, create_engine, make_url, orm, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from harness.core.outcome import Completed, Dead, Duplicate
 from harness.db import first_savepoint
 from harness.delivery.types import Delivery
+from harness.outcomes.outcome import Completed, Dead, Duplicate
 from harness.transaction.adapters import Adapters
 from harness.transaction.transaction import current_transaction
 from tests.delivery.running import DELIVERY, Runner, never, write

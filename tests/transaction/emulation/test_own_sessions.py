@@ -17,8 +17,8 @@ from sqlalchemy import Engine, NullPool, create_engine, event, func, make_url, s
 from sqlalchemy.exc import DBAPIError
 
 from harness.core.errors import TransactionRefused, UsageError
-from harness.db.direct import DirectSql
-from harness.db.drivers import TxStatus, get_status, unwrap
+from harness.db.dbapi.direct import DirectSql
+from harness.db.dbapi.drivers import TxStatus, get_status, unwrap
 from harness.transaction.transaction import current_transaction
 from tests.rigs.servers import Databases, run_sql
 from tests.rigs.workers import until

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job, UsageError
-from harness.db import event_loop
+from harness.db.pooling import event_loop
 
 
 @pytest.fixture(params=["asyncpg", "psycopg"])

@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from harness import Harness
-from harness.db import event_loop
+from harness.db.pooling import event_loop
 from tests.rigs.apps.adapters import FOR_PGBOUNCER
 from tests.rigs.servers import run_sql
 

@@ -11,7 +11,7 @@ from sqlalchemy import event, make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from harness import Harness
-from harness.db import event_loop, idle_limit
+from harness.db.pooling import event_loop, idle_limit
 from tests.rigs.workers import State, until
 
 THREADS = 6

@@ -8,7 +8,7 @@ from celery import Celery
 from sqlalchemy import text
 
 from harness import Harness
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from tests.rigs.workers import ForkedWorker, State, until
 
 pytestmark = [pytest.mark.pgbouncer, pytest.mark.redis]

@@ -17,7 +17,7 @@ import pytest
 from celery import Celery
 from playwright.sync_api import Page
 
-from harness.core.message import job_key
+from harness.arguments.message import job_key
 from harness.dev.process import free_port
 from tests.conftest import BROKERS
 from tests.dev.running import Dev

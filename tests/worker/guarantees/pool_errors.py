@@ -2,7 +2,7 @@
 
 from sqlalchemy.exc import TimeoutError
 
-from harness.worker import child
+from harness.worker.pool import child
 
 ERRORS = {"timeout": [TimeoutError()], "bug": [KeyError()], "exit": [SystemExit()], "twice": [KeyError(), KeyError()]}
 

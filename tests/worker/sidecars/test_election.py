@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 from harness import Harness
 from harness.db.database import Database
-from harness.db.shared_connection import SharedConnection
+from harness.db.pooling.shared_connection import SharedConnection
 from tests.ops.metrics.scraping import WorkerPort
 from tests.rigs.servers import Databases
 from tests.rigs.workers import Worker, until

@@ -9,8 +9,8 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.db.errors import DatabaseUnavailable
-from harness.ops.letters.replay import replay
-from harness.store.activity import Activity
+from harness.maintenance.replay import replay
+from harness.store.monitoring.activity import Activity
 from harness.worker.sidecars import external_queues
 from harness.worker.sidecars.relay import build_relay
 from tests.rigs.workers import on_one_broker, until
@@ -66,7 +66,7 @@ class Sender:
 @pytest.fixture
 def open_sender(broker_url, database, state, monkeypatch):
     monkeypatch.setattr(external_queues, "RECHECK_AFTER", 0.0)
-    monkeypatch.setattr("harness.worker.queues.BROKER_TIMEOUT", 60.0)
+    monkeypatch.setattr("harness.worker.reporting.queues.BROKER_TIMEOUT", 60.0)
     with ExitStack() as stack:
         yield lambda **settings: stack.enter_context(closing(Sender(broker_url, database, state, **settings)))
 

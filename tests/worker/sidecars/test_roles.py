@@ -5,7 +5,7 @@ from contextlib import closing
 from celery import Celery
 
 from harness import Harness
-from harness.store.heartbeats import RECEIVER, RELAY
+from harness.store.monitoring.heartbeats import RECEIVER, RELAY
 from harness.worker.sidecars.election import get_roles
 
 

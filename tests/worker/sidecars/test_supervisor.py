@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from harness.store.heartbeats import RECEIVER, RELAY
+from harness.store.monitoring.heartbeats import RECEIVER, RELAY
 from harness.wiring import build_worker_extensions
 from harness.worker.sidecars import supervisor
 from harness.worker.sidecars.health import STARTUP

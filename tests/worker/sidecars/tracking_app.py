@@ -11,7 +11,7 @@ from celery import Celery
 from celery.worker.control import control_command
 
 from harness import Harness
-from harness.core.outcome import AlertSent, Relayed
+from harness.outcomes.outcome import AlertSent, Relayed
 
 FOLDER = Path(os.environ["FOLDER"])
 VARIATIONS = os.environ.get("VARIATIONS", "").split()

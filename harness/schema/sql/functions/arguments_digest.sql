@@ -1,4 +1,4 @@
--- Digest a job's arguments as `harness.core.digest` does. Returns NULL for values that only Python can digest.
+-- Digest a job's arguments as `harness.arguments.digest` does. Returns NULL for values that only Python can digest.
 CREATE OR REPLACE FUNCTION core.arguments_digest(args json, kwargs json)
 RETURNS bytea
 LANGUAGE plpgsql

@@ -15,9 +15,9 @@ def other_payload(rig: Rig) -> None:
 
 def pruned(rig: Rig) -> None:
     """Prune the job's expired fence, then send a duplicate with an old timestamp."""
-    from harness.core.outcome import Events
     from harness.db.database import Database
-    from harness.ops.maintenance.prune import prune
+    from harness.maintenance.prune import prune
+    from harness.outcomes.outcome import Events
     from harness.store.store import Store
     from tests.rigs.workers import until
 

@@ -16,13 +16,13 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Harness, Permanent
-from harness.core.failure import Failure, Kind, Reason
-from harness.core.message import Message
+from harness.arguments.message import Message
+from harness.failures.failure import Failure, Kind, Reason
 from harness.ops.letters.bulk import drive
 from harness.ops.letters.cause_queries import Causes
-from harness.store.activity import Activity
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
+from harness.store.monitoring.activity import Activity
 from harness.store.ordering import Position
 from tests.ops.console.pages.week import add_week
 from tests.rigs.dead_letters import Place

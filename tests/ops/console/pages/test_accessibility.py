@@ -9,15 +9,15 @@ from typing import Any
 from playwright.sync_api import expect
 
 from harness import Limit
-from harness.core.status import Frame
-from harness.db.direct import DirectSql
+from harness.db.dbapi.direct import DirectSql
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.ops.jobs import running
 from harness.ops.jobs.limits import build_allowance
 from harness.ops.jobs.remote import ActiveRun
+from harness.outcomes.status import Frame
 from harness.schema.relay_error import WAITS_FOR
-from harness.store.holders import Holder
+from harness.store.leases.holders import Holder
 from tests.features.history.sample import CHECKOUT, checkout, record
 from tests.ops.console.pages.accessibility import PHONE, WIDE, colours, violations
 from tests.ops.console.pages.conftest import Console

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from starlette.testclient import TestClient
 
-from harness.core.failure import Reason
+from harness.failures.failure import Reason
 from harness.ops.access.identity import Permission
 from harness.ops.access.queries import Tokens
 from harness.ops.console.app import create_app

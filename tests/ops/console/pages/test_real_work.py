@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 from playwright.sync_api import expect
 
-from harness.core.redaction import MASK
+from harness.arguments.redaction import MASK
 from harness.ops.alerts import unattended
 from tests.ops.console.pages.conftest import serve
 from tests.ops.console.pages.truth_app import create_app

@@ -13,10 +13,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from harness.core.durations import format_duration
-from harness.core.failure import Reason
-from harness.core.reasons import ADVICE, tracked_consumer
-from harness.core.state import Blocker, CurrentState, Wait
 from harness.core.text import pluralize
+from harness.failures.failure import Reason
+from harness.failures.reasons import ADVICE, tracked_consumer
 from harness.ops.cache import EVERY, QueryCache
 from harness.ops.console.advice import name_fields
 from harness.ops.console.format import (
@@ -31,7 +30,6 @@ from harness.ops.console.format import (
     parse_zone,
     value_text,
 )
-from harness.ops.console.letters import first_line
 from harness.ops.console.summaries import (
     describe_job,
     get_cause_status,
@@ -39,9 +37,11 @@ from harness.ops.console.summaries import (
     summarize_cause,
     summarize_letter,
 )
+from harness.ops.console.views.letters import first_line
 from harness.ops.jobs.timeline import HistoryState
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.records import Details, JobLife, Row
+from harness.outcomes.state import Blocker, CurrentState, Wait
 from tests.rigs.workers import until
 
 NOW = datetime(2026, 12, 17, 2, 24, 7, tzinfo=UTC)

@@ -7,7 +7,8 @@ from celery import Celery
 
 from harness import Harness, Permanent
 from harness.features.history import recorder
-from harness.worker import activity, bootsteps
+from harness.worker import bootsteps
+from harness.worker.reporting import activity
 
 
 def create_app(broker, database):

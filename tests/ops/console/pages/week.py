@@ -5,8 +5,8 @@ import random
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from harness.core.counts import RunCounts, observe
-from harness.store.run_counts import KEEP, KEEP_MINUTES, MERGED, MINUTE, CountQueries, CountsRow, round_down
+from harness.outcomes.counts import RunCounts, observe
+from harness.store.monitoring.run_counts import KEEP, KEEP_MINUTES, MERGED, MINUTE, CountQueries, CountsRow, round_down
 from tests.rigs.dead_letters import SERVICE, Place
 
 #: The number of times that are drawn for each histogram.

@@ -1,0 +1,359 @@
+"""Convert arguments to and from JSON according to their annotations.
+
+Producers use `write_marked` and workers use `readable`. A written value reads back equal, and every process writes
+equal values identically, which the argument digest relies on.
+"""
+
+import json
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from dataclasses import is_dataclass
+from datetime import date, time
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial
+from typing import Any, Literal, NamedTuple
+from uuid import UUID
+
+import pydantic
+from pydantic_core import to_jsonable_python
+
+from harness.arguments import edits, marks, models
+from harness.arguments.hints import find_schemas
+from harness.arguments.message import is_json
+
+#: Accept field names as well as aliases. Before pydantic 2.11, only a model's `populate_by_name` allows that.
+_BY_NAME: dict[str, Any] = {"by_name": True} if "validate_by_name" in pydantic.ConfigDict.__annotations__ else {}
+Adapter = pydantic.TypeAdapter[Any]
+_CACHED_ADAPTERS = 1024
+_KOMBU_TYPES = (bytes, date, time, Decimal, UUID)
+#: Serialization modes in order of preference: plain JSON or kombu's typed JSON,
+#: each with field aliases and then with field names.
+_MODES: tuple[tuple[Literal["json", "python"], bool], ...] = (
+    ("json", True),
+    ("json", False),
+    ("python", True),
+    ("python", False),
+)
+
+
+class _Dump(NamedTuple):
+    """A written value, and the value that a worker reads from it."""
+
+    written: Any
+    received: Any
+
+
+def write(adapter: Adapter, value: Any, *, exclude_defaults: bool = False) -> Any:
+    """Serialize `value`. Return it unchanged if it is already JSON or would not survive the round trip.
+
+    Stored keys and IDs derive from this form, so it must not change.
+    """
+    if is_json(value):
+        return value
+    try:
+        given = _validate(adapter, value)
+    except Exception:  # the worker or the serializer reports invalid values
+        return value
+    dump = _dump(adapter, given, exclude_defaults=exclude_defaults)
+    return value if dump is None else dump.written
+
+
+def write_exactly(adapter: Adapter, value: Any) -> Any:
+    """Like `write_marked`, for an argument: what `==` ignores must survive the round trip too."""
+    return write_marked(adapter, value, is_exact=_may_hide_differences(adapter))
+
+
+def write_marked(adapter: Adapter, value: Any, *, is_exact: bool = False) -> Any:
+    """Like `write`, but attach the value's marks, and omit unset fields if the model would reject their defaults."""
+    if marks.get_marks(value) or is_json(value):  # writing a value again would set all its fields
+        return value
+    try:
+        given = _validate(adapter, value)
+    except Exception:  # as in `write`
+        return value
+    if _passes_iterators(adapter) and _has_iterator(given):  # only the message's serializer may exhaust it
+        return value
+    if dump := _dump(adapter, given):
+        if is_exact and not _has_same_fields(given, dump.received):
+            return value
+        found = _find_marks(value, given, dump) if _may_need_marks(adapter) else {}
+        return marks.mark(dump.written, found or None)
+    with suppress(Exception):  # the value may be impossible to copy
+        if models.find_unset(given) and (
+            dump := models.dump_reduced(given, partial(_dump, adapter, exclude_unset=True))
+        ):
+            if is_exact and not _has_same_fields(given, dump.received):
+                return value
+            # A dictionary that kombu can send keeps the form whose digest earlier releases store, unless a factory or
+            # a validator has filled a default. Only the dump has that data, whether or not it counts for the digest.
+            if _is_kombu_json(value) and not any(models.find_generated(value, given, dump.written)):
+                return value
+            return marks.mark(dump.written, _find_marks(value, given, dump))
+    return value
+
+
+def _validate(adapter: Adapter, value: Any) -> Any:
+    given = edits.validate(adapter, value)
+    if isinstance(value, set | frozenset) and isinstance(given, list | tuple):
+        return type(given)(sorted(given, key=_sort_key))
+    return given
+
+
+def _dump(adapter: Adapter, given: Any, **exclusions: bool) -> _Dump | None:
+    """Serialize a validated value in the first mode that survives the round trip, if any does."""
+    for mode, by_alias in _MODES:
+        options: dict[str, Any] = {"by_alias": by_alias, "round_trip": True, "warnings": "error", **exclusions}
+        with suppress(Exception):  # including errors from the type's own serializers
+            dumped = adapter.dump_python(given, mode=mode, **options)
+            if mode == "python":
+                dumped = _to_kombu_json(dumped)
+            elif _has_own_serializer(adapter) or models.list_types(given) is None:  # otherwise it has no set
+                dumped = _sort_sets(given, dumped)
+            received = _read_back(adapter, dumped)
+            if _is_same(received, given):
+                return _Dump(dumped, received)
+    return None
+
+
+def _read_back(adapter: Adapter, dumped: Any) -> Any:
+    """Return what a worker would read."""
+    if not edits.may_edit(adapter):
+        with suppress(pydantic.ValidationError):  # otherwise `readable` returns its input, to be validated alike
+            return adapter.validate_python(dumped)
+    return edits.validate(adapter, readable(adapter, dumped))
+
+
+@lru_cache(_CACHED_ADAPTERS)
+def _may_need_marks(adapter: Adapter) -> bool:
+    """Return whether the hint has fields, a union, or a validator that could return anything, as `Attached` does."""
+    kinds = ("model", "dataclass", "union", "function-plain")
+    return any(any(find_schemas(adapter.core_schema, kind)) for kind in kinds)
+
+
+@lru_cache(_CACHED_ADAPTERS)
+def _has_own_serializer(adapter: Adapter) -> bool:
+    """Return whether the hint has a function that may write other attributes of a value than its fields."""
+    return any(any(find_schemas(adapter.core_schema, kind)) for kind in ("function-plain", "function-wrap"))
+
+
+@lru_cache(_CACHED_ADAPTERS)
+def _may_hide_differences(adapter: Adapter) -> bool:
+    """Return whether the hint has a class whose instances `_is_same` may accept although they differ."""
+    classes = [found["cls"] for found in find_schemas(adapter.core_schema, "model")]
+    is_special = any(cls.__eq__ is not pydantic.BaseModel.__eq__ or cls.__private_attributes__ for cls in classes)
+    return is_special or any(find_schemas(adapter.core_schema, "dataclass"))
+
+
+@lru_cache(_CACHED_ADAPTERS)
+def may_change(adapter: Adapter) -> bool:
+    """Return whether the hint has a validator, a secret or a field that JSON leaves out."""
+    schema = adapter.core_schema
+    functions = (f"function-{mode}" for mode in ("before", "after", "wrap", "plain"))
+    has_excluded = any(field.get("serialization_exclude") for field in find_schemas(schema, "model-field"))
+    return has_excluded or _may_hide_differences(adapter) or any(any(find_schemas(schema, kind)) for kind in functions)
+
+
+@lru_cache(_CACHED_ADAPTERS)
+def _passes_iterators(adapter: Adapter) -> bool:
+    """Return whether validation can leave an iterator unread, as it does under `Any` and `Iterable`."""
+    return any(any(find_schemas(adapter.core_schema, kind)) for kind in ("any", "generator"))
+
+
+def _has_iterator(value: Any) -> bool:
+    """Return whether the value is or holds an iterator, which can be serialized only once."""
+    with suppress(RecursionError):  # the value is cyclic
+        return any(isinstance(part, Iterator) for _, part in models.walk(value))
+    return False
+
+
+def _find_marks(passed: Any, given: Any, dump: _Dump) -> marks.Marks:
+    """Return the marks of the caller's value `passed`, which validates to `given`."""
+    found: marks.Marks = {}
+    with suppress(Exception):  # the application's factories, comparisons and serializers may raise anything
+        found |= models.find_unset(given)
+        if generated := list(models.find_generated(passed, given, dump.written)):
+            found["generated"] = generated
+        if models.has_lost_decimals(given, dump.received):
+            found["decimals"] = list(models.find_decimals(given, dump.written))
+    with suppress(Exception):  # a value may be cyclic
+        models.add_checksums(dump.received, found)
+    return found
+
+
+def _is_kombu_json(value: Any) -> bool:
+    if isinstance(value, dict):
+        return is_json(list(value)) and all(map(_is_kombu_json, value.values()))
+    if isinstance(value, list | tuple):
+        return all(map(_is_kombu_json, value))
+    return isinstance(value, _KOMBU_TYPES) or is_json(value)
+
+
+def restore_decimals(adapter: Adapter, value: Any) -> Any:
+    """Convert the strings that are marked as decimals, unless the receiver's hint does not read them as numbers."""
+
+    def convert(container: Any, key: Any) -> None:
+        container[key] = Decimal(str(container[key]))
+
+    if paths := (marks.get_marks(value) or {}).get("decimals"):
+        restored = marks.change_at(value, paths, convert)
+        with suppress(pydantic.ValidationError):
+            if edits.validate(adapter, restored) == edits.validate(adapter, marks.plain(value)):
+                return restored
+    return value
+
+
+def readable(adapter: Adapter, value: Any) -> Any:
+    """Parse `value` in JSON mode if Python mode rejects it. Otherwise return it unchanged.
+
+    Strict types accept a string for a datetime or UUID only in JSON mode. Field names are accepted as well as aliases.
+    """
+    try:
+        edits.validate(adapter, value)
+        return value
+    except pydantic.ValidationError:
+        pass
+    try:
+        return adapter.validate_json(json.dumps(value), **_BY_NAME)
+    except (ValueError, TypeError, RecursionError):
+        return value
+
+
+def typed(adapter: Adapter, value: Any) -> Any:
+    """Convert a JSON value to its annotated type, such as a datetime. Invalid and plain JSON values are kept."""
+    try:
+        given = edits.validate(adapter, readable(adapter, value))
+    except Exception:
+        return value
+    return value if is_json(given) else given
+
+
+def rewrite(adapter: Adapter, value: Any) -> Any:
+    """Normalize a received value to the form that `write` produces."""
+    return write(adapter, typed(adapter, value))
+
+
+def rewrite_as_sent(adapter: Adapter, value: Any) -> Any:
+    """Normalize a received value to the form that a producer sends."""
+    return write_marked(adapter, typed(adapter, value))
+
+
+def rewrite_without_defaults(adapter: Adapter, value: Any) -> Any:
+    """Like `rewrite`, but omit model fields that have their default, as other producers may."""
+    return write(adapter, typed(adapter, value), exclude_defaults=True)
+
+
+def rewrite_without_factories(adapter: Adapter, value: Any) -> Any:
+    """Omit the unset fields that this process would fill alike, as 0.8.0 did for a model that rejects a default."""
+    with suppress(Exception):  # the value may be impossible to copy
+        if (found := marks.get_marks(value)) and not _dump(adapter, given := typed(adapter, value)):
+            models.restore_unset(given, found)
+            if dump := models.dump_reduced(given, partial(_dump, adapter, exclude_unset=True), keeps_factories=False):
+                return marks.without_generated(marks.mark(dump.written, found))
+    return value
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Compare values, treating tuples as lists, NaN as equal to itself, and plain objects by their attributes."""
+    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
+        return len(one) == len(other) and all(map(_is_same, one, other))
+    if type(one) is not type(other):
+        return False  # a Decimal and a float can be equal now and diverge later
+    if isinstance(one, Mapping):
+        return one.keys() == other.keys() and all(_is_same(one[key], other[key]) for key in one)
+    try:
+        if one == other:
+            return True
+    except Exception:  # arrays compare element by element
+        pass
+    if isinstance(one, float):
+        return one != one and other != other
+    inside, others = ((getattr(x, "__dict__", None), getattr(x, "__pydantic_extra__", None)) for x in (one, other))
+    return bool(inside[0]) and _is_same(inside, others)
+
+
+def is_unchanged(sent: Any, received: Any) -> bool:
+    """Return whether `received` is the same as `sent`, also in what their own `==` ignores."""
+    return _is_same(received, sent) and _has_same_fields(sent, received)
+
+
+def _has_same_fields(sent: Any, received: Any) -> bool:
+    """Compare every field and private attribute inside two values that `_is_same` has accepted."""
+    if is_dataclass(received) and _has_new_attribute(sent, received):
+        return False
+    parts, others = _get_state(sent), _get_state(received)
+    if parts or others:
+        return parts.keys() == others.keys() and all(_has_same_fields(parts[key], others[key]) for key in parts)
+    # An object without a value, such as a lock or a client, belongs to its process.
+    has_value = isinstance(sent, Enum) or any("__eq__" in vars(base) for base in type(sent).__mro__[:-1])
+    is_local = type(received) is type(sent) and not has_value
+    return is_local or _is_same(sent, received) or (sent == received) is True
+
+
+def _has_new_attribute(sent: Any, received: Any) -> bool:
+    """Return whether `__post_init__` has given an attribute that is no field another plain value, such as a new ID."""
+    attributes = getattr(received, "__dict__", {})
+    names = attributes.keys() - received.__dataclass_fields__.keys()
+    plain = (name for name in names if isinstance(attributes[name], (str, int, float, *_KOMBU_TYPES)))
+    return any(not _is_same(getattr(sent, name, None), attributes[name]) for name in plain)
+
+
+def _get_state(value: Any) -> dict[str, Any]:
+    if isinstance(value, pydantic.BaseModel):
+        fields = {name: vars(value).get(name) for name in type(value).model_fields}
+        return fields | (value.model_extra or {}) | (getattr(value, "__pydantic_private__", None) or {})
+    return models.get_parts(value)
+
+
+def _to_kombu_json(value: Any) -> Any:
+    """Convert `value` to JSON, keeping the types that kombu's encoder preserves."""
+    if isinstance(value, _KOMBU_TYPES):
+        return value
+    if isinstance(value, dict):
+        return {_key(key): _to_kombu_json(part) for key, part in value.items()}
+    if isinstance(value, list | tuple):
+        return [_to_kombu_json(part) for part in value]
+    if isinstance(value, set | frozenset):
+        return sorted((_to_kombu_json(part) for part in value), key=_sort_key)
+    return to_jsonable_python(value)
+
+
+def _key(key: Any) -> str:
+    """Convert a dictionary key to a string, as JSON does."""
+    plain = to_jsonable_python(key)
+    return plain if isinstance(plain, str) else json.dumps(plain)
+
+
+def _sort_sets(value: Any, written: Any) -> Any:
+    """Sort the lists in `written` that came from sets, whose order differs between processes."""
+    if not _has_order(written):
+        return written
+    value = value.root if isinstance(value, pydantic.RootModel) else value
+    if isinstance(written, dict):
+        inside = _parts(value, written)
+        return {key: _sort_sets(part, item) for part, (key, item) in zip(inside, written.items(), strict=True)}
+    if isinstance(written, list | tuple) and isinstance(value, Collection) and len(value) == len(written):
+        items = list(map(_sort_sets, value, written))
+        return sorted(items, key=_sort_key) if isinstance(value, AbstractSet) else items
+    return written
+
+
+def _has_order(written: Any) -> bool:
+    """Return whether a written value is or holds a list of several items."""
+    if type(written) is dict:
+        return any(map(_has_order, written.values()))
+    return type(written) is list and (len(written) > 1 or any(map(_has_order, written)))
+
+
+def _parts(value: Any, written: dict[Any, Any]) -> Iterable[Any]:
+    """Return the part of `value` that corresponds to each key of `written`."""
+    if isinstance(value, Mapping) and len(value) == len(written):
+        return value.values()
+    fields = getattr(type(value), "__pydantic_fields__", {})
+    names = {field.serialization_alias or name: name for name, field in fields.items()}
+    return [getattr(value, names.get(key, str(key)), None) for key in written]
+
+
+def _sort_key(value: object) -> str:
+    return json.dumps(value, sort_keys=True, default=repr)

@@ -1,0 +1,1 @@
+"""Work with a database whose encoding is not UTF-8."""

@@ -1,0 +1,1 @@
+"""The drivers' connections and cursors, and their differences."""

@@ -1,0 +1,1 @@
+"""Share connections between threads and event loops, and close the idle ones."""

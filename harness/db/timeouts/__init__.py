@@ -1,0 +1,1 @@
+"""Bound each wait for the server, and end the statements and transactions that nobody waits for."""

@@ -1,0 +1,72 @@
+"""Leave a dead letter for work that fails after its job's commit. A plain task would have failed, but the job is done.
+
+The dead letter has an ID of its own, so that a duplicate of the job does not close it. The fence of that ID is `done`,
+so a replay closes the dead letter without running the job again.
+"""
+
+import logging
+from dataclasses import replace
+
+from sqlalchemy.orm import Session
+
+from harness.arguments.message import job_key, jsonable
+from harness.delivery.conflicts import utc_now
+from harness.delivery.context import Context
+from harness.failures.failure import Failure, Kind, Reason, classify
+from harness.failures.failure_records import FailureRecord
+from harness.failures.reasons import AFTER_COMMIT
+from harness.store.fence import FenceState, Key
+from harness.store.inbox import Arrival
+
+log = logging.getLogger("harness")
+
+_COMMITTED = "The job's writes are committed, so a replay only closes this dead letter."
+
+
+def record_callback_failure(context: Context, error: Exception, attempt: int) -> None:
+    """Write the dead letter of a callback of the job in `context`. Never raises, because the job has committed."""
+    failure = classify(error)
+    message = (
+        f"An after-commit callback of job {context.delivery.key.job_id} failed: {failure.message}. {_COMMITTED} Do the "
+        "callback's work by hand, or move it to a task."
+    )
+    _record(context, replace(failure, message=message), attempt)
+
+
+def record_failure_after_commit(context: Context, error: BaseException, attempt: int) -> None:
+    """Like `record_callback_failure`, for a handler that has raised after `job.commit()`."""
+    failure = classify(error)
+    message = (
+        f"Job {context.delivery.key.job_id} failed after job.commit(): {failure.message}. {_COMMITTED} Do the rest of "
+        "its work by hand, or move it to a task."
+    )
+    _record(context, replace(failure, message=message), attempt)
+
+
+def write_skipped_callbacks(context: Context, session: Session, job: Arrival) -> None:
+    """Write the dead letter of a job whose process has died before the end of its callbacks."""
+    message = (
+        f"The after-commit callbacks of job {job.job_id} may not have run, nor have sent their tasks: its process was "
+        f"killed or cut off from PostgreSQL. {_COMMITTED} Check their work, and do what is missing by hand."
+    )
+    failure = Failure(Kind.outcome_unknown, "CallbacksInterrupted", message, fingerprint="callbacks-interrupted")
+    _write(context, session, job, failure, attempt=1)
+
+
+def _record(context: Context, failure: Failure, attempt: int) -> None:
+    job = context.delivery.arrival
+    try:
+        with context.database.begin("callback_failed", job_key(job.job_id + AFTER_COMMIT, b"")) as session:
+            _write(context, session, job, failure, attempt)
+    except Exception:
+        log.exception("Could not write the dead letter for what failed after the commit of job %s.", job.job_id)
+
+
+def _write(context: Context, session: Session, job: Arrival, failure: Failure, attempt: int) -> None:
+    store = context.store
+    arrival = replace(job, job_id=job_key(job.job_id + AFTER_COMMIT, b""), ordering_key=None, sequence=None)
+    entry: FailureRecord = {**failure.to_dict(), "at": utc_now(), "attempt": attempt, "worker": context.delivery.worker}
+    store.fence.take(session, Key(arrival.job_id, arrival.consumer), FenceState.DONE, relayed=False)
+    store.dead_letters.record(
+        session, arrival, Reason.outcome_unknown, [entry], payload=jsonable(context.read_payload())
+    )

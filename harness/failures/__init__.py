@@ -1,0 +1,1 @@
+"""Classify an error, and decide between a retry and a dead letter. Start with `policy`."""

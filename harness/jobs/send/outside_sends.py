@@ -1,0 +1,68 @@
+"""Refuse a send that cannot wait for its job's commit: one from another thread, or through another Celery app."""
+
+from collections.abc import Mapping
+from functools import wraps
+from typing import Any
+
+import kombu
+from celery import Celery
+
+from harness.canvas.later_steps import GeneratedId
+from harness.core.run_once import run_once
+from harness.jobs.invocation import CURRENT_INVOCATION
+from harness.jobs.send.send_checks import reject_own_id
+from harness.jobs.send.sending import is_redirected, sends_on_commit
+from harness.runtime import is_job
+from harness.transaction.misuse.threads import find_thread_context
+from harness.transaction.observer import get_observer
+from harness.transaction.transaction import CURRENT
+
+_FROM_THREAD = "from another thread", "Send it in the handler's thread or through asyncio.to_thread()"
+_THROUGH_APP = "through another Celery app", "Send it through the job's own app"
+_PROBLEM = (
+    "sent {} {}, outside the job's transaction, so a retry would send it again. {}, give a job an ID of its own with "
+    "task_id=, or send it inside `with harness.send_immediately():`."
+)
+
+
+@run_once
+def watch_sends() -> None:
+    """Check the sends of every app, because another one need not have a harness. They do nothing outside a job."""
+    send_task: Any = Celery.send_task
+
+    @wraps(send_task)
+    def send_checked(app: Celery, /, name: str, *args: Any, **options: Any) -> Any:
+        reject_own_id(app._tasks.get(name), options.get("task_id"))
+        check_outside_send(app, name, options)
+        return send_task(app, name, *args, **options)
+
+    Celery.send_task = send_checked
+
+
+def check_outside_send(app: Celery, name: str, options: Mapping[str, Any]) -> None:
+    """Raise TransactionRefused if a retry of the running job would repeat this send. `options` are Celery's."""
+    thread = find_thread_context()
+    transaction = thread[CURRENT] if thread else CURRENT.get()
+    invocation = thread.get(CURRENT_INVOCATION) if thread else CURRENT_INVOCATION.get()
+    if transaction is None or invocation is None or not transaction.is_repeatable:
+        return
+    own = invocation.task
+    if transaction.declares_effects or (thread is None and app is own.app):
+        return
+    is_captured = not isinstance(options.get("producer"), kombu.Producer | None)  # as by `enqueue`
+    if is_captured or not sends_on_commit(own.harness, own) or is_redirected(app, thread):
+        return
+    if not _is_deduplicated(app._tasks.get(name) or own.app._tasks.get(name), options, is_own_app=app is own.app):
+        problem = _PROBLEM.format(name, *(_FROM_THREAD if thread else _THROUGH_APP))
+        get_observer(transaction).reject(problem)
+
+
+def _is_deduplicated(task: object, options: Mapping[str, Any], *, is_own_app: bool) -> bool:
+    """Return whether the caller has chosen the ID of what may be a job. A canvas makes up the IDs that it lacks."""
+    task_id = options.get("task_id")
+    if task_id is None or isinstance(task_id, GeneratedId):
+        return False
+    is_step = any(options.get(name) for name in ("group_id", "chain", "chord"))
+    if is_step and not is_own_app:  # whose canvas may not mark the IDs that it generates
+        return False
+    return task is None or is_job(task)

@@ -1,0 +1,1 @@
+"""What beat runs: pruning, replay, the sweep and their schedule."""

@@ -1,0 +1,1 @@
+"""Report outcomes to the log and Sentry."""

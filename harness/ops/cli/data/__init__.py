@@ -1,0 +1,1 @@
+"""The commands that migrate, audit and erase a database."""

@@ -1,0 +1,78 @@
+"""The `enqueue` command."""
+
+from typing import Any
+
+import click
+
+from harness.arguments.masks import MaskSent
+from harness.arguments.numbers import parse_json
+from harness.core.durations import parse_time
+from harness.core.quoting import quote
+from harness.ops.cli.terminal import (
+    EXIT_CODES,
+    Duration,
+    current_admin,
+    fail,
+    json_option,
+    one_line,
+    write_json,
+    write_line,
+)
+
+
+class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
+    """A JSON value of one type."""
+
+    def __init__(self, kind: type, name: str) -> None:
+        self.kind = kind
+        self.name = name
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, self.kind):
+            return value
+        try:
+            read = parse_json(value)
+        except (ValueError, RecursionError) as error:
+            self.fail(f"{one_line(repr(value))} is not valid JSON: {error}.", param, ctx)
+        if not isinstance(read, self.kind):
+            self.fail(f"{one_line(repr(value))} is not a JSON {self.name}.", param, ctx)
+        return read
+
+
+@click.command(epilog=EXIT_CODES)
+@click.argument("task")
+@click.option("--args", type=Json(list, "array"), default="[]", help="Positional arguments, a JSON array.")
+@click.option("--kwargs", type=Json(dict, "object"), default="{}", help="Keyword arguments, a JSON object.")
+@click.option("--job-id", help="The job ID, for example order-4711.  [default: a new UUIDv7]")
+@click.option("--delay", type=Duration(), help="Send it after this time: 90s, 15m, 1d.")
+@click.option("--eta", help="Send it at this time, in ISO 8601 with a zone: 2030-01-31T09:00:00+01:00.")
+@click.option(
+    "--expires", type=Duration(), help="If it has not run after this time, it becomes a dead letter (expired)."
+)
+@click.option("--priority", type=click.IntRange(0, 255), help="The broker's message priority.")
+@click.option("--tenant", help="The job's tenant.")
+@click.option(
+    "--literal",
+    multiple=True,
+    metavar="PLACE",
+    help="A value that really has ten asterisks in a row, and is not masked: /kwargs/title. Repeatable.",
+)
+@json_option
+def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None, as_json: bool, **options: Any) -> None:
+    """Enqueue a job through the inbox.
+
+    TASK is a job name, and its arguments are validated. Repeating a --job-id with the same arguments only prints its
+    state: waiting, done or dead. Different arguments are rejected.
+    """
+    try:
+        options["eta"] = None if eta is None else parse_time(eta)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--eta") from None
+    try:
+        answer = current_admin(import_tasks=False).steering.enqueue(task, args, kwargs, **options)
+    except MaskSent as error:
+        fail(f"{error} Real values are shown with --reveal. To send the asterisks: --literal {quote(error.places[0])}")
+    if as_json:
+        write_json({"job_id": answer.job_id, "state": answer.state})
+    else:
+        write_line(f"{answer.job_id} {answer.state}")

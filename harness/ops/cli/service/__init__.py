@@ -1,0 +1,1 @@
+"""The commands that check a service and run its processes."""

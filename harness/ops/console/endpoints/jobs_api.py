@@ -1,0 +1,282 @@
+"""API routes for waiting and running jobs, pauses and the beat schedule."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Any, Literal
+
+from fastapi import APIRouter, Query, Response
+from fastapi.encoders import jsonable_encoder
+from pydantic import BaseModel, BeforeValidator, Field
+
+from harness.core.durations import coerce_duration
+from harness.ops.access.identity import Permission
+from harness.ops.access.scope import Then
+from harness.ops.console.access import CurrentAdmin
+from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, BadRequest, Body, Idempotent, JobQuery, Text, When
+from harness.ops.jobs import steer
+from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
+from harness.ops.jobs.remote import ActiveRun
+from harness.ops.jobs.rescheduling import Rescheduled
+from harness.ops.jobs.running import RunningJob
+from harness.ops.jobs.workers import WorkerStatus
+from harness.outcomes.status import Cancellation
+from harness.store.monitoring.run_counts import TaskStats
+from harness.store.pauses import RATE, Pause, What
+
+router = APIRouter(prefix="/api/v1", responses=ERRORS)
+Seconds = Annotated[float, Field(gt=0, le=366 * 86_400, allow_inf_nan=False), BeforeValidator(coerce_duration)]
+
+
+class Waiting(Body):
+    """A waiting job. `task` is required if several tenants use the ID."""
+
+    job_id: Text
+    task: Text | None = None
+    note: Text | None = None
+
+
+class Postpone(Waiting):
+    """Specify either the time `until`, or `seconds` from now."""
+
+    until: When | None = None
+    seconds: Seconds | None = None
+
+
+class PauseThis(Body):
+    """`what` and `name` select a job, queue, tenant or ordering key. Without `until`, it stays paused until resumed.
+
+    `rate` throttles a job to that many per second instead.
+    """
+
+    what: Annotated[What, ANY_CASE]
+    name: Annotated[Text, Field(min_length=1, max_length=500)]
+    note: Annotated[Text, Field(min_length=1)]
+    until: When | None = None
+    rate: Annotated[float, Field(gt=0, lt=1e6, allow_inf_nan=False)] | None = None
+
+
+class ResumeThis(Body):
+    """`rate` is the number of held jobs released per second."""
+
+    what: Annotated[What, ANY_CASE]
+    name: Annotated[Text, Field(min_length=1, max_length=500)]
+    note: Text | None = None
+    rate: Annotated[float, Field(gt=0, lt=1e6, allow_inf_nan=False)] = RATE
+
+
+class RunEntry(Body):
+    """`name` is an entry of the beat schedule."""
+
+    name: Text
+    note: Text | None = None
+
+
+class Changed(BaseModel):
+    """The affected jobs."""
+
+    job_ids: list[str | None]
+
+
+def _job_ids(job_ids: list[str]) -> dict[str, list[str]]:
+    return {"job_ids": job_ids}
+
+
+class Moved(Changed):
+    """`warning` is present if a job was left unchanged, is still held, or will expire before its new time."""
+
+    warning: str | None = None
+
+
+def _with_warning(body: dict[str, Any], warning: str | None) -> dict[str, Any]:
+    return body | {"warning": warning} if warning else body
+
+
+def _moved(result: Rescheduled) -> dict[str, Any]:
+    return _with_warning(_job_ids(result.changed), result.warning)
+
+
+@router.post("/inbox/run-now", summary="Run a waiting job now", response_model=Moved)
+def run_job_now(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
+    """A job that is already published or running is unchanged."""
+    admin.require(Permission.view, Permission.steer)
+    call = partial(admin.steering.run_now, [given.job_id], given.note, task=given.task)
+    return execute(call, _moved, 200)
+
+
+@router.post("/inbox/postpone", summary="Postpone a waiting job", response_model=Moved)
+def postpone_job(admin: CurrentAdmin, execute: Idempotent, given: Postpone) -> Response:
+    """This does not use an attempt. A job that is already due later is unchanged."""
+    admin.require(Permission.view, Permission.steer)
+    until = given.until if given.seconds is None else given.seconds
+    if until is None or (given.until and given.seconds):
+        raise BadRequest("Specify either until or seconds.")
+    call = partial(admin.steering.postpone, [given.job_id], until, given.note, task=given.task)
+    return execute(call, _moved, 200)
+
+
+@router.post("/inbox/cancel", summary="Cancel a waiting job", response_model=Changed)
+def cancel_job(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
+    """The job becomes a `revoked` dead letter, which can be replayed. Requires a note."""
+    admin.require(Permission.view, Permission.steer)
+    call = partial(admin.steering.cancel, given.job_id, given.note or "", task=given.task)
+    return execute(call, lambda _: _job_ids([given.job_id]), 200)
+
+
+class BulkSteering(Body):
+    """An action on the waiting jobs that match the query parameters. At most `expect` may match.
+
+    `postpone` requires `seconds`, and `cancel` a `note`. A request takes the first 10,000 matches, or 1,000 to cancel.
+    """
+
+    action: Annotated[Literal["run-now", "postpone", "cancel"], ANY_CASE]
+    expect: Annotated[int, Field(ge=1, le=MAX_RESCHEDULED)]
+    seconds: Seconds | None = None
+    note: Text | None = None
+
+
+@router.post("/inbox/bulk", summary="Run, postpone or cancel the matching jobs", response_model=Moved)
+def steer_jobs(admin: CurrentAdmin, which: JobQuery, execute: Idempotent, given: BulkSteering) -> Response:
+    """Jobs that have started are skipped. Requires `bulk`. Without `view_payload`, each ID is null."""
+    admin.require(Permission.view, Permission.steer, Permission.bulk)
+    if (given.action == "postpone") != (given.seconds is not None):
+        raise BadRequest("Specify seconds to postpone, and only then.")
+
+    def cancel(then: Then) -> list[str]:
+        ids = admin.steering.select_confirmed(which, given.expect, MAX_CANCELLED)
+        return admin.steering.cancel_rows(ids, given.note or "", then=then)
+
+    def move(then: Then) -> Rescheduled:
+        ids = admin.steering.select_confirmed(which, given.expect, MAX_RESCHEDULED)
+        return admin.steering.reschedule_rows(ids, given.seconds, given.note, then=then)
+
+    steerable = admin.narrowed(Permission.steer, Permission.bulk)
+    is_readable = admin.identity.tenants_for(*steerable.permissions, Permission.view_payload) == steerable.tenants
+
+    def present(body: dict[str, Any]) -> dict[str, Any]:
+        return body if is_readable else body | {"job_ids": [None] * len(body["job_ids"])}
+
+    if given.action == "cancel":
+        return execute(cancel, lambda job_ids: present(_job_ids(job_ids)), 200)
+    return execute(move, lambda result: present(_moved(result)), 200)
+
+
+@router.get("/running", summary="List running jobs, longest first")
+def list_running(
+    admin: CurrentAdmin,
+    task: Annotated[Text | None, Query(description="Filter by task name.")] = None,
+    queue: Annotated[Text | None, Query(description="Filter by queue.")] = None,
+    tenant: Annotated[Text | None, Query(description="Filter by tenant.")] = None,
+    with_silent: Annotated[bool, Query(description="Add what silent workers last reported, as the pages do.")] = False,
+) -> list[RunningJob]:
+    """Jobs without a lease come from the workers' reports, which are a few seconds old and list up to 50 each.
+
+    One with `last_reported_at` was running when its worker went silent.
+    """
+    return admin.running.find(task=task, queue=queue, tenant=tenant, with_silent=with_silent)
+
+
+class Stopped(BaseModel):
+    """`requested` means that the job was asked to stop, but may still finish."""
+
+    job_id: str
+    result: Cancellation
+
+
+@router.post("/running/cancel", summary="Cancel a job, even if it is running", response_model=Stopped)
+def stop_running(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
+    """After `cancelled`, nothing past the job's last checkpoint commits. Requires a note."""
+    admin.require(Permission.view, Permission.steer)
+    call = partial(admin.steering.stop, given.job_id, given.note or "", task=given.task)
+    return execute(call, lambda result: {"job_id": given.job_id, "result": result}, 200)
+
+
+class Terminated(Changed):
+    """`requested` means that the process has not been seen to end."""
+
+    result: Cancellation
+
+
+@router.post("/running/terminate", summary="Terminate a job or plain task", response_model=Terminated, status_code=202)
+def terminate_running(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
+    """Waits up to 20 seconds for a job's dead letter. A plain task leaves none. Requires a note."""
+    admin.require(Permission.view, Permission.steer)
+    call = partial(admin.steering.terminate, given.job_id, given.note or "", task=given.task)
+    return execute(call, lambda result: {"job_ids": [given.job_id], "result": result}, 202)
+
+
+@router.get("/running/stack", summary="Get the Python stack of a running job or plain task")
+def read_stack(
+    admin: CurrentAdmin,
+    job_id: Annotated[Text, Query(description="The job's ID.")],
+    task: Annotated[Text | None, Query(description="Only this task.")] = None,
+) -> list[ActiveRun]:
+    """Each frame is a file, a line and a function, without values. Requires `view_payload`."""
+    return admin.running.read_stacks(job_id, task=task)
+
+
+@router.get("/tasks", summary="Get each task's throughput, failure rate and duration")
+def list_task_stats(
+    admin: CurrentAdmin,
+    seconds: Annotated[
+        int, Query(ge=1, le=86_400, description="The period, rounded up to five minutes, or to 30 if it is long.")
+    ] = 3600,
+) -> list[TaskStats]:
+    """Busiest first. Covers all tenants, so it requires `platform` and the highest clearance."""
+    return admin.system.task_stats(seconds)
+
+
+@router.get("/workers", summary="List workers, the unhealthy ones first")
+def list_workers(admin: CurrentAdmin) -> list[WorkerStatus]:
+    """A worker that stops reporting without shutting down stays listed for an hour."""
+    return admin.fleet.find()
+
+
+class NamedWorker(Body):
+    """`name` is a worker's node name."""
+
+    name: Text
+    note: Text | None = None
+
+
+@router.post("/workers/drain", summary="Make a worker stop consuming", response_model=WorkerStatus)
+def drain_worker(admin: CurrentAdmin, execute: Idempotent, given: NamedWorker) -> Response:
+    """It still runs the tasks that it holds. Returns its last report, from before the command. Requires `platform`."""
+    return execute(partial(admin.fleet.set_drained, given.name, True, given.note), jsonable_encoder, 200)
+
+
+@router.post("/workers/resume", summary="Make a drained worker consume again", response_model=WorkerStatus)
+def resume_worker(admin: CurrentAdmin, execute: Idempotent, given: NamedWorker) -> Response:
+    """Paused queues stay paused, and the response's `warning` names them. Requires `platform`."""
+    call = partial(admin.fleet.set_drained, given.name, False, given.note)
+    warning = admin.pausing.describe_paused_queues()
+    return execute(call, lambda worker: _with_warning(jsonable_encoder(worker), warning), 200)
+
+
+@router.get("/pauses", summary="List pauses")
+def list_pauses(admin: CurrentAdmin) -> list[Pause]:
+    """Oldest first. Without `platform`, only pauses of jobs, queues and your own tenants."""
+    return admin.pausing.find()
+
+
+@router.post("/pauses", summary="Pause a job, a queue, a tenant or an ordering key", response_model=Pause)
+def pause_this(admin: CurrentAdmin, execute: Idempotent, given: PauseThis) -> Response:
+    """Applies within 5 seconds. Held jobs use no attempts. For an unknown queue, the response has a `warning`."""
+    call = partial(admin.pausing.pause, given.what, given.name, given.note, until=given.until, rate=given.rate)
+    warning = steer.get_pause_warning(admin.harness, given.what, given.name)
+    return execute(call, lambda pause: _with_warning(jsonable_encoder(pause), warning), 200)
+
+
+@router.post("/pauses/resume", summary="End a pause", response_model=Pause)
+def resume_this(admin: CurrentAdmin, execute: Idempotent, given: ResumeThis) -> Response:
+    """Held jobs are released at `rate` per second."""
+    return execute(
+        partial(admin.pausing.resume, given.what, given.name, given.note, rate=given.rate), jsonable_encoder, 200
+    )
+
+
+@router.post("/schedule/run", summary="Run an entry of beat's schedule now", response_model=Changed)
+def run_entry(admin: CurrentAdmin, execute: Idempotent, given: RunEntry) -> Response:
+    """The schedule itself is unchanged. Requires `platform`."""
+    admin.require(Permission.view, Permission.steer, Permission.platform)
+    return execute(partial(admin.system.run_scheduled, given.name, given.note), lambda job_id: _job_ids([job_id]), 200)

@@ -1,0 +1,1 @@
+"""Erase every stored copy of a job's or a tenant's data. Start with `erasure`."""

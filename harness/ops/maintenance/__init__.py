@@ -1,1 +1,0 @@
-"""Pruning, erasure and the periodic tasks."""

@@ -1,0 +1,1 @@
+"""Heartbeats, workers' reports, counts and the other things that are read periodically."""

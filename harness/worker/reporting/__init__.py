@@ -1,0 +1,1 @@
+"""What a worker reports about its tasks, its queues and itself."""
