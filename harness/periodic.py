@@ -10,10 +10,9 @@ from celery import Celery, Task, signals, states
 from celery.result import EagerResult
 from celery.utils import uuid
 
-from harness.core.conf import override_setting, project_keys, read_enabled
-from harness.core.durations import coerce_duration
-from harness.core.errors import ConfigError, UsageError
+from harness.core.errors import UsageError
 from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
+from harness.maintenance.schedule import INTERVALS, add_to_schedule, read_interval
 from harness.outcomes.totals import BEAT_ENTRY
 from harness.runtime import Runtime, has_harness
 
@@ -24,14 +23,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("harness")
 
 LetterIds = int | str | list[int | str]
-
-#: Each periodic task, its interval setting and the default in seconds.
-_EVERY = (
-    (PRUNE, "prune_every", 3600.0),
-    (REPLAY, "replay_every", 60.0),
-    (ALERT, "alert_every", 60.0),
-    (SEAL, "seal_every", 60.0),
-)
 
 
 class PeriodicTask(Task):
@@ -107,7 +98,7 @@ def install_tasks(harness: Runtime) -> None:
         return {} if harness.disabled_reason else load().seal(is_scheduled=seal.is_scheduled)
 
     signals.beat_init.connect(_beat_starts)
-    schedule = partial(_schedule, harness)
+    schedule = partial(add_to_schedule, harness)
     app.on_after_configure.connect(schedule, sender=app, weak=False)
     app.on_after_finalize.connect(schedule, sender=app, weak=False)
     if app.configured:
@@ -133,8 +124,8 @@ def _beat_starts(sender: Any, **_: Any) -> None:
 
 def _mark_stale_entries(app: Celery, entries: Mapping[str, Any]) -> None:
     """Find our entries that have been switched off. django-celery-beat keeps them in its table."""
-    for name, key, default in _EVERY:
-        stored = entries.get(name) if _read_interval(Runtime.of(app), app.conf, key, default) is None else None
+    for name, key, default in INTERVALS:
+        stored = entries.get(name) if read_interval(Runtime.of(app), app.conf, key, default) is None else None
         interval = getattr(getattr(stored, "model", None), "interval", None)
         # Ours are stored in seconds, so any other schedule is the user's.
         if getattr(interval, "period", None) == "seconds" and name not in app.conf.beat_schedule:
@@ -145,27 +136,3 @@ def _mark_stale_entries(app: Celery, entries: Mapping[str, Any]) -> None:
                 key,
                 name,
             )
-
-
-def _read_interval(harness: Runtime, conf: Any, key: str, default: float) -> Any:
-    """Return the seconds of an interval setting, or None. The other settings may not be complete yet."""
-    every = harness.overrides.get(key, conf.get(project_keys(conf).get(f"harness_{key}", ""), default))
-    try:
-        return coerce_duration(every)
-    except ValueError as error:
-        raise ConfigError(f"harness_{key}: {error}") from None
-
-
-def _schedule(harness: Runtime, sender: Any, **_: Any) -> None:
-    """Add the periodic tasks to `beat_schedule`. An application's entry with the same name takes precedence."""
-    if not read_enabled(sender.conf, harness.overrides):
-        return
-    ours: dict[str, Any] = {}
-    for name, key, default in _EVERY:
-        if (every := _read_interval(harness, sender.conf, key, default)) is not None:
-            # Expire each message when the next one is due.
-            options = {"expires": float(every), "ignore_result": True}
-            ours[name] = {"task": name, "schedule": float(every), "options": options}
-    theirs = dict(sender.conf.beat_schedule or {})
-    if any(name not in theirs for name in ours):
-        override_setting(sender.conf, "beat_schedule", {**ours, **theirs})

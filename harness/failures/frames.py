@@ -24,7 +24,8 @@ _installed_packages: set[str] = set()
 #: Python's own files and a checkout of the harness, in a traceback that another machine has stored.
 _ELSEWHERE = re.compile(
     r"/lib/python\d[^/]*/(?!(?:site|dist)-packages/)"
-    r"|/harness/(?:brokers|canvas|core|db|delivery|features|jobs|relay|schema|store|tracking|transaction|worker)/"
+    r"|/harness/(?:arguments|brokers|canvas|core|db|delivery|failures|features|jobs|observe|outcomes|relay|schema"
+    r"|store|tracking|transaction|worker)/"
 )
 
 

@@ -1,4 +1,4 @@
-"""An exception that a release has stored in a result backend or an errback's message loads as today's class."""
+"""An exception or value that a release has stored in a result backend or a message loads as today's class."""
 
 import json
 import pickle
@@ -7,11 +7,13 @@ import sys
 import pytest
 from celery import Celery
 
-from harness import Unreadable
+from harness import Attached, Cancellation, JobState, JobStatus, Policy, Progress, Unreadable
 from harness.arguments.hints import read_signature
 from harness.canvas.callbacks import DeadLettered
 from harness.canvas.errbacks import FAILED, build_errback_headers, failing, with_failure
 from harness.core.stored_names import STORED
+from harness.monitoring import JobDead
+from harness.testing import Failure, Reason
 
 
 def load(module, name):
@@ -32,6 +34,24 @@ def errback():
 @pytest.mark.parametrize(("module", "name"), [(module, name) for module, names in STORED.items() for name in names])
 def test_stored_path_leads_to_an_exception(module, name):
     assert issubclass(pickle.loads(f"c{module}\n{name}\n.".encode()), Exception)
+
+
+@pytest.mark.parametrize(
+    ("module", "kind"),
+    [
+        ("attached", Attached),
+        ("failure", Failure),
+        ("failure", Reason),
+        ("outcome", JobDead),
+        ("policy", Policy),
+        ("state", JobState),
+        ("status", Cancellation),
+        ("status", JobStatus),
+        ("status", Progress),
+    ],
+)
+def test_class_of_a_value_that_0_12_has_pickled_loads(module, kind):
+    assert pickle.loads(f"charness.core.{module}\n{kind.__name__}\n.".encode()) is kind
 
 
 def test_dead_lettered_of_the_first_release_loads():

@@ -46,6 +46,11 @@ def _names(body: ast.AST, prefix: str = "") -> set[str]:
     return found
 
 
+def test_no_folder_has_more_than_25_modules() -> None:
+    counts = Counter(file.parent for file in (ROOT / "harness").rglob("*.py") if file.name != "__init__.py")
+    assert [folder for folder, count in counts.items() if count > 25] == [], "Group the modules by subject."
+
+
 def test_no_two_classes_share_a_name() -> None:
     """`DeadLetter` is also the released name of a Django model and of a schema of the HTTP API."""
     sources = (file.read_text(encoding="utf-8") for file in (ROOT / "harness").rglob("*.py"))

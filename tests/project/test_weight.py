@@ -82,7 +82,13 @@ def test_sending_jobs_loads_no_operations(database):
             plain.delay(3)
     """
     assert not within(
-        run(PLAIN, sending)["modules"], "harness.ops", "harness.wiring", "alembic", "harness.worker.pool.child"
+        run(PLAIN, sending)["modules"],
+        "harness.ops",
+        "harness.maintenance.prune",
+        "harness.maintenance.replay",
+        "harness.wiring",
+        "alembic",
+        "harness.worker.pool.child",
     )
 
 
@@ -112,7 +118,7 @@ def test_help_lists_each_command_as_click_would():
 
 
 #: Raise this only for a module that every worker needs. Import any other where it is first used.
-WORKER_MODULES = 516
+WORKER_MODULES = 533
 
 
 def test_worker_loads_only_the_operations_that_it_runs():
