@@ -184,20 +184,6 @@ def run_unprepared(raw: Any, *statements: str) -> None:
     await_only(send())
 
 
-def fetch_unprepared(raw: Any, sql: str, parameters: Any) -> Any:
-    """Run statements on the asyncio adapter of psycopg 3 in one round trip. Return the first row of the last one."""
-    from psycopg import AsyncClientCursor, rows
-
-    async def fetch() -> Any:
-        async with AsyncClientCursor(strip_proxies(unwrap(raw)), row_factory=rows.tuple_row) as cursor:
-            await cursor.execute(sql, parameters)
-            while cursor.nextset():
-                pass
-            return await cursor.fetchone()
-
-    return await_only(fetch())
-
-
 def accepts_commit_in_text(raw: Any) -> bool:
     """Return whether the driver copes with a COMMIT that is sent as SQL."""
     return raw.accepts_commit_in_text if isinstance(raw, BatchingConnection) else is_psycopg(raw)

@@ -93,8 +93,6 @@ def fetch_row(
     try:
         if isinstance(raw, CursorOwner) and not engine.dialect.is_async:
             return raw.fetch_first(sql, parameters)
-        if "; " in sql and isinstance(raw, CursorOwner) and raw.first_savepoint is not None:
-            return raw.send(sql, parameters, partial(batching.fetch_unprepared, raw.dbapi, sql, parameters))
         cursor = raw.cursor()
         for statement in sql.split("; "):
             if engine.dialect.paramstyle == "numeric_dollar":

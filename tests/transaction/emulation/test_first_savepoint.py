@@ -2,6 +2,7 @@
 
 import random
 from functools import partial
+from operator import attrgetter
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -115,18 +116,17 @@ def test_closing_a_reader_keeps_the_lock_of_the_job(runner, sessions):
     assert runner.read_notes() == ["True"]
 
 
-def test_closing_a_reader_keeps_an_earlier_write_on_the_async_driver(runner, database):
+@pytest.mark.parametrize("way", ["driver_connection", "dbapi_connection.driver_connection"])
+def test_closing_a_reader_keeps_an_earlier_write_on_the_async_driver(runner, database, way):
     url = make_url(database).set(drivername="postgresql+psycopg")
     sessions = async_sessionmaker(create_async_engine(url, poolclass=NullPool))
     transaction = partial(Adapters(sessions=sessions).create_transaction, is_async=True)
-    came = []
 
     async def body(writes):
-        came.append(current_transaction().raw.first_savepoint.is_spare)
         async with sessions() as session:
             if writes:
                 raw = await (await session.connection()).get_raw_connection()
-                await raw.driver_connection.execute(INSERT)
+                await attrgetter(way)(raw).execute(INSERT)
             await session.execute(text("SELECT FROM notes"))
 
     def handler(session, job):
@@ -134,7 +134,6 @@ def test_closing_a_reader_keeps_an_earlier_write_on_the_async_driver(runner, dat
 
     for job_id in "first", "second", "writer":
         assert isinstance(runner.run(handler, Delivery(arrival(job_id)), transaction=transaction), Completed)
-    assert came == [False, True, True]
     assert runner.read_notes() == ["kept"]
 
 
