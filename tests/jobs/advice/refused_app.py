@@ -116,6 +116,13 @@ external("raises_permanent", pay, Unreachable, raise_another(Permanent))
 external("lists_permanent", pay, Unreachable, permanent=(Unreachable,))
 
 
+class PartlySent(ExceptionGroup):
+    pass
+
+
+external("is_partly_sent", pay, PartlySent("", [Unreachable()]), unknown=(PartlySent,), retry=(Unreachable,))
+
+
 class CallsAgain(Task):
     def __call__(self, *args, **kwargs):
         return tenacity.retry(super().__call__)(*args, **kwargs)
@@ -234,6 +241,12 @@ def swallow_with_wrapt(function, instance, args, kwargs):
         return await_handler() if IS_ASYNC else function(*args, **kwargs)
 
 
+@wrapt.decorator
+def check_call(function, instance, args, kwargs):
+    assert (isinstance(instance, Task), instance in args, function.__module__) == (True, False, job.__module__)
+    return function(*args, **kwargs)
+
+
 def around(outer, inner):
     return lambda function: outer(inner(function))
 
@@ -290,6 +303,7 @@ for name, action in ACTIONS.items():
     variant(f"undoes_{name}", declined_after, action, decorator=swallow_outside_savepoint)
 variant("swallows_after_commit", declined_after, add_and_commit, decorator=swallow, defer_commits=True)
 variant("wrapt_swallows_after_flush", declined_after, add_and_flush, decorator=swallow_with_wrapt)
+variant("wrapt_swallows_around_wrapt", declined_after, add_and_flush, decorator=around(swallow_with_wrapt, check_call))
 variant("wrapt_swallows_after_read", declined_after, ACTIONS["read"], decorator=swallow_with_wrapt)
 variant("swallows_in_base_class", declined_after, add_and_flush, base=Swallows)
 variant("audits_a_reader", declined_after, lambda store: store.read(), decorator=audit_and_swallow)

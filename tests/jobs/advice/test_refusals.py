@@ -67,7 +67,7 @@ def assert_done(site, name, rows):
 @each("""times_out times_out_with_own_commits retries_any_error retries_unknown_error passes_error_to_retry
     retries_later autoretries_everything lists_everything lists_another_error times_out_in_fallback
     has_one_unknown_member times_out_under_tenacity times_out_under_tenacity_with_own_commits
-    times_out_in_base_class""")
+    times_out_in_base_class is_partly_sent""")
 def test_error_of_an_external_job_is_an_unknown_outcome(site, name):
     assert_dead(site, name, "outcome_unknown")
     assert count_calls(site, name) == 1
@@ -122,7 +122,7 @@ def test_ignored_duplicate_that_overtakes_its_job_leaves_a_dead_letter(site):
 
 @each("""swallows_after_add swallows_after_flush swallows_after_savepoint swallows_after_delete swallows_after_function
     swallows_after_send audits_a_writer swallows_error_of_decorator swallows_write_of_decorator
-    wrapt_swallows_after_flush""")
+    wrapt_swallows_after_flush wrapt_swallows_around_wrapt""")
 def test_decorator_that_swallows_an_error_after_a_write_fails_the_job(site, name):
     assert_dead(site, name, "permanent", "caught this error after the handler had written")
     assert count_calls(site, name) == 0
