@@ -54,9 +54,10 @@ def note_job_file(filename: str | None) -> None:
     folder, package = installed.groups()
     _installed_packages.add(package)
     for record in Path(folder).glob("*.dist-info/RECORD"):  # importlib.metadata would look at every file of each
-        packages = set(re.findall(r"^[^/.,\n]+", record.read_text("utf-8"), re.MULTILINE))
-        if package in packages:
-            _installed_packages.update(packages)
+        with suppress(OSError):  # another package's list need not be readable
+            packages = set(re.findall(r"^[^/.,\n]+", record.read_text("utf-8", "replace"), re.MULTILINE))
+            if package in packages:
+                _installed_packages.update(packages)
 
 
 def predates_process(filename: str) -> bool:
