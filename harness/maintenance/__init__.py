@@ -1,1 +1,1 @@
-"""What beat runs: pruning, replay, the sweep and their schedule."""
+"""Prune and replay on beat's schedule."""

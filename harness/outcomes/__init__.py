@@ -1,1 +1,1 @@
-"""What has become of a job: the outcomes of a delivery, their events and counts, and a job's state."""
+"""Define a delivery's outcomes, their events and counts, and a job's state."""

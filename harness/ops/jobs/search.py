@@ -36,7 +36,7 @@ class WaitingSearch(Collaborator):
     """Find waiting rows by the words that find a run in the history. The caller checks their data levels."""
 
     def find(self, words: str, limit: int, *, thorough: bool) -> Matches:
-        """Return up to `limit` matches among the identity's tenants. `thorough` goes on past `ROW_LIMIT`."""
+        """Return up to `limit` matches among the identity's tenants. `thorough` ignores `ROW_LIMIT`."""
         scope = self.scope.narrowed(Permission.view, Permission.view_payload)
         search = Search.parse(words)
         prefix = words if may_be_prefix(words) else None

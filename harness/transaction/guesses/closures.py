@@ -293,7 +293,7 @@ class _Rest:
 
 
 class Recorded:
-    """What the earlier snapshots of one transaction have recorded, which the next one uses if it is still the same."""
+    """The recordings of a transaction's earlier snapshots. The next snapshot reuses those that are unchanged."""
 
     def __init__(self) -> None:
         #: The latest `_Rest` for each set of names.

@@ -1,1 +1,1 @@
-"""What a worker reports about its tasks, its queues and itself."""
+"""Report a worker's tasks, queues and status."""
