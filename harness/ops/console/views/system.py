@@ -193,6 +193,7 @@ def _describe_subject(details: dict[str, Any]) -> str:
     return next((f"{what} {details[what]}" for what in (*What, "token", "worker") if what in details), "an item")
 
 
+_BULK_VERBS = {Action.replayed: "replay", Action.discarded: "discard"}
 _CHOICES = (
     (str(Action.replayed), "Replays"),
     (str(Action.discarded), "Discards"),
@@ -215,9 +216,13 @@ def _continues(newer: dict[str, Any], older: dict[str, Any]) -> bool:
     if not newer["letter_id"] or (newer["actor"], newer["reason"]) != (older["actor"], older["reason"]):
         return False
     if older["action"] == Action.bulk:
-        started = {"replay": Action.replayed, "discard": Action.discarded}.get(older["details"].get("action"))
-        return bool(newer["action"] == started)
+        return bool(_BULK_VERBS.get(newer["action"]) == _get_bulk_verb(older["details"]))
     return bool(older["letter_id"] and newer["action"] == older["action"] and newer["at"] - older["at"] < SAME_ACTION)
+
+
+def _get_bulk_verb(details: dict[str, Any]) -> str:
+    """Return what a bulk action did. A paced one stores its verb, and an immediate one the action of its entries."""
+    return str(details.get("action") or _BULK_VERBS.get(details["act"], "operation"))
 
 
 def _entry(rows: list[dict[str, Any]], *, is_cut: bool) -> dict[str, Any]:
@@ -243,7 +248,7 @@ def _entry(rows: list[dict[str, Any]], *, is_cut: bool) -> dict[str, Any]:
     action = "unmuted" if row["action"] == Action.muted and details.get("seconds") == 0 else row["action"]
     description = DESCRIPTIONS.get(action, action.replace("_", " ") + " {}").replace("{}", what)
     if action == Action.bulk and total:
-        description = f"started a bulk {details['action']} of {pluralize(total, 'dead letter')}"
+        description = f"started a bulk {_get_bulk_verb(details)} of {pluralize(total, 'dead letter')}"
     if action == Action.erased and not letter:
         description = f"erased the data of {row['job_id'] or 'the tenant ' + str(row['tenant'])}"
     return {

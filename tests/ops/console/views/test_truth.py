@@ -309,6 +309,15 @@ def test_audit_shows_a_bulk_discard_as_one_entry_and_filters_by_dead_letter_and_
     expect(tab.page.get_by_role("textbox", name="Actor")).to_have_value("kim")
 
 
+def test_audit_shows_the_command_lines_actions_on_several_dead_letters_as_one_entry_each(console, tab, admin):
+    letters = fail(console, *(f"job-{number}" for number in range(5)))
+    admin.review.replay_many(letters[:3])
+    admin.review.discard_many(letters[3:], "tests")
+    tab.read("/audit")
+    entries = [text.partition("\n")[0] for text in tab.page.locator("tbody th").all_inner_texts()]
+    assert entries == ["discarded 2 dead letters", "replayed 3 dead letters"]
+
+
 # -- permissions
 
 
