@@ -64,8 +64,9 @@ def main(only: tuple[str, ...], rounds: int, jobs: int, results: Path | None) ->
     with prepared("redis") as stage, closing(list_cases(stage, only or INTERFACES, jobs)) as cases:
         recording.note_server(stage.sql)
         for interface, case in cases:
-            click.echo(f"Measuring {interface}: {case.name}", err=True)
-            measured.append((interface, measure(case, rounds)))
+            measured.append((interface, result := measure(case, rounds)))
+            cells = "; ".join(figure.value for figure in describe(interface, result))
+            click.echo(f"{interface}: {case.name}: {cells}", err=True)
     for interface, result in sorted(measured, key=lambda each: -each[1].gap):
         recording.add(describe(interface, result))
     recording.finish()
