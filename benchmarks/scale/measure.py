@@ -21,6 +21,7 @@ from harness.core.ids import uuid7
 from harness.db.database import Database
 from harness.maintenance.prune import prune
 from harness.ops.cli.main import harness as commands
+from harness.ops.periodic.actions import PRUNERS
 from harness.outcomes.outcome import Events
 from harness.store.fence import FenceState, Key
 from harness.worker.sidecars.relay import build_relay
@@ -73,7 +74,7 @@ def pruned(place: Place, service: str) -> PruneTiming:
     """Time the hourly prune of one service."""
     with _longest(place.database) as statements:
         begun = time.monotonic()
-        counts = prune(place.database, place.store, service, WEEK, 90 * 86_400, Events())
+        counts = prune(place.database, place.store, service, WEEK, 90 * 86_400, Events(), PRUNERS)
         took = time.monotonic() - begun
     assert not counts["failed"], counts
     return PruneTiming(counts["fences"], took, max(statements))

@@ -40,15 +40,13 @@ from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.failures.failure import Reason
 from harness.failures.reasons import CHECK_BEFORE_REPLAY, UNBUILT_ADVICE, UNSTORABLE_ADVICE, UNSTORABLE_KEY
-from harness.features.once.databases import OnceDatabaseUnusable
-from harness.features.once.queries import OnceFences
 from harness.maintenance.batches import BATCH_SIZE, Batches
 from harness.outcomes.outcome import Discarded, Events, Replayed
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Destination, is_withdrawn
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival, InboxRow, is_outside
-from harness.store.store import Store
+from harness.store.store import FeatureRowsUnavailable, Store
 
 log = logging.getLogger("harness")
 #: The lock timeout per dead letter in a batch, where waits add up.
@@ -231,9 +229,9 @@ def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: D
 def copy_once_fences(session: Session, store: Store, letter: DeadLetter, successor: Arrival) -> None:
     """Keep the steps that a dead job has committed from running again under another ID or consumer."""
     try:
-        for rows in store.job_rows or [store.get(OnceFences)]:
+        for rows in store.job_rows:
             rows.follow(session, letter.service, letter.key, successor)
-    except OnceDatabaseUnusable as error:
+    except FeatureRowsUnavailable as error:
         raise Refused(str(error)) from error
 
 

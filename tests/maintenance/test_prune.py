@@ -14,6 +14,7 @@ from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.maintenance.prune import prune
 from harness.maintenance.replay import discard, replay
+from harness.ops.periodic.actions import PRUNERS
 from harness.outcomes.outcome import Events, Pruned
 from harness.store.fence import FenceState, Key
 from tests.rigs.dead_letters import SERVICE, Place, arrival
@@ -23,7 +24,7 @@ DAY = 86_400.0
 
 
 def run(place: Place, **more: Any) -> dict[str, int]:
-    return prune(place.database, place.store, SERVICE, 7 * DAY, 90 * DAY, place.events, **more)
+    return prune(place.database, place.store, SERVICE, 7 * DAY, 90 * DAY, place.events, PRUNERS, **more)
 
 
 def age(place: Place, **days: float) -> None:
@@ -94,7 +95,7 @@ def test_job_that_is_replayed_while_prune_runs_keeps_its_fence(place: Place) -> 
     def pruning() -> None:
         database = Database(place.url)
         while not stop.is_set():
-            prune(database, place.store, SERVICE, 7 * DAY, 90 * DAY, Events())
+            prune(database, place.store, SERVICE, 7 * DAY, 90 * DAY, Events(), PRUNERS)
         database.dispose()
 
     thread = threading.Thread(target=pruning)
@@ -116,8 +117,8 @@ def test_other_services_are_untouched(place: Place) -> None:
     discard(place.database, place.store, "billing2", foreign, "ann", Events(), "no need")
     place.run("UPDATE core.dead_letters SET resolved_at = now() - interval '99 days'")
     assert run(place) == {"fences": 1, "dead_letters": 0, "failed": 0}
-    assert prune(place.database, place.store, "bill_ng", 7 * DAY, 90 * DAY, place.events)["fences"] == 1
-    assert prune(place.database, place.store, "%", 7 * DAY, 90 * DAY, place.events)["fences"] == 1
+    assert prune(place.database, place.store, "bill_ng", 7 * DAY, 90 * DAY, place.events, PRUNERS)["fences"] == 1
+    assert prune(place.database, place.store, "%", 7 * DAY, 90 * DAY, place.events, PRUNERS)["fences"] == 1
     assert {row.consumer for row in place.run("SELECT consumer FROM core.processed_jobs")} == {"billing2/pay"}
 
 
@@ -156,6 +157,7 @@ def test_batches_are_bounded_and_cover_the_whole_table(place: Place) -> None:
         7 * DAY,
         90 * DAY,
         place.events,
+        PRUNERS,
         batch=400,
         progress=lambda *step: steps.append(step),
     )
@@ -369,7 +371,7 @@ def test_concurrent_prunes_delete_each_row_once(place: Place) -> None:
 
     def pruning() -> None:
         database = Database(place.url)
-        counts.append(prune(database, place.store, SERVICE, 7 * DAY, 90 * DAY, Events(), batch=1000))
+        counts.append(prune(database, place.store, SERVICE, 7 * DAY, 90 * DAY, Events(), PRUNERS, batch=1000))
         database.dispose()
 
     threads = [threading.Thread(target=pruning) for _ in range(2)]
@@ -389,11 +391,11 @@ def test_short_ttls_are_rejected(place: Place, processed_ttl: float, dead_letter
     place.done("a")
     age(place, a=99)
     with pytest.raises(ConfigError, match="at least a day"):
-        prune(place.database, place.store, SERVICE, processed_ttl, dead_letters_ttl, place.events)
+        prune(place.database, place.store, SERVICE, processed_ttl, dead_letters_ttl, place.events, PRUNERS)
     assert fences(place) == {"a"}
 
 
 def test_outage_raises_database_unavailable(place: Place) -> None:
     nowhere = Database("postgresql://postgres@127.0.0.1:1/none")
     with pytest.raises(DatabaseUnavailable):
-        prune(nowhere, place.store, SERVICE, 7 * DAY, 90 * DAY, place.events)
+        prune(nowhere, place.store, SERVICE, 7 * DAY, 90 * DAY, place.events, PRUNERS)

@@ -19,7 +19,6 @@ from harness.core.callables import require_value
 from harness.core.errors import ConfigError, HarnessError, TablesUnusable
 from harness.core.text import masked, safe_str, type_name, with_app
 from harness.db.database import Database
-from harness.db.errors import DatabaseUnavailable
 from harness.db.other_databases import check_references, get_django_alias
 from harness.db.timeouts.deadlines import TIMEOUT
 from harness.db.urls import DRIVERS, with_driver
@@ -29,6 +28,7 @@ from harness.schema.tables import Tables
 from harness.store.django_tests import is_test_database, is_testing
 from harness.store.fence import Key
 from harness.store.inbox import Arrival
+from harness.store.store import FeatureRowsUnavailable
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ class TableMissing(TablesUnusable):
     """A database has not been migrated, so it holds no fences."""
 
 
-class OnceDatabaseUnusable(DatabaseUnavailable):
+class OnceDatabaseUnusable(FeatureRowsUnavailable):
     """The fences of a database in `once_databases` are needed, and cannot be reached."""
 
 

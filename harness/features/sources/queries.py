@@ -16,6 +16,7 @@ from harness.schema.tables import Tables
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import Key
 from harness.store.inbox import dumps
+from harness.store.pruning import BATCH, PruneRun
 from harness.store.state import STATE_COLUMNS, Classifier, load_state
 
 #: The source, job key, task, digest and, if bodies are retained, the message.
@@ -129,6 +130,22 @@ class ReceivedMessages:
         """Delete up to `limit` rows older than `kept`, oldest first, and return their number."""
         values = {"service": service, "kept": kept, "limit": limit}
         return cast(CursorResult[Any], session.execute(text(self._prune), values)).rowcount
+
+
+def prune_received(kept: timedelta | None, run: PruneRun) -> None:
+    """Record the outcomes of received messages, and delete those older than `kept` (None: all).
+
+    Must run before the fences are pruned, because they hold the outcomes.
+    """
+    received = run.store.get(ReceivedMessages)
+    after: int | None = 0
+    while after is not None:
+        with run.database.begin("received") as session:
+            after = received.record_outcomes(session, run.service, after, BATCH)
+    deleted = BATCH
+    while deleted == BATCH:
+        with run.database.begin("received") as session:
+            deleted = received.prune(session, run.service, kept or timedelta(0), BATCH)
 
 
 def _load(row: Any) -> ReceivedMessage:

@@ -4,11 +4,13 @@
 that transaction, and also holds the job's cancellation (see `harness.store.running.stop_requests`).
 """
 
+import logging
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import NamedTuple
 
 from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.db.dbapi.direct import DirectSql
@@ -16,7 +18,10 @@ from harness.outcomes.status import Progress
 from harness.schema import capabilities
 from harness.store.enqueue import Statement
 from harness.store.fence import Key
+from harness.store.pruning import BATCH, PruneRun
 from harness.store.running.stop_requests import JOB, JobColumns, StopRequest, StopRequests, to_request
+
+log = logging.getLogger("harness")
 
 _PRIVILEGES = "SELECT, INSERT, UPDATE, DELETE"
 #: Makes a transaction give way to any other, and skip the wait for the WAL flush.
@@ -138,3 +143,18 @@ class Statuses(StopRequests):
             )
             counts.append(int(session.scalar(statement, {"service": service, "ttl": ttl, "limit": limit})))
         return max(counts)
+
+
+def prune_statuses(run: PruneRun) -> None:
+    """Prune the progress and results of jobs that ended long ago."""
+    statuses = run.store.get(Statuses)
+    deleted = BATCH
+    try:
+        while deleted == BATCH:
+            with run.database.begin("prune_statuses") as session:
+                run.store.fence.set_lock_timeout(session, 5000)
+                is_available = statuses.is_available(session)
+                deleted = statuses.prune(session, run.service, run.processed_ttl, BATCH) if is_available else 0
+    except DBAPIError as error:
+        log.error("prune: cannot delete old progress and results: %s", error)
+        run.counts["failed"] += 1

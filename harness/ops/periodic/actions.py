@@ -20,8 +20,13 @@ from harness.delivery.types import JobSpec
 from harness.failures.failure import Reason
 from harness.failures.failure_records import PartialFailure
 from harness.features.history.pruning import prune_history
+from harness.features.limits.queries import LimitKeys
 from harness.features.once.api import get_once_databases
-from harness.maintenance.prune import prune, prune_received
+from harness.features.once.pruning import prune_once_databases, prune_once_fences
+from harness.features.sources.queries import prune_received
+from harness.features.status.queries import prune_statuses
+from harness.features.unique.queries import UniqueJobs
+from harness.maintenance.prune import prune
 from harness.maintenance.sweep import sweep
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
@@ -30,6 +35,7 @@ from harness.ops.letters.bulk_queries import BulkQueries
 from harness.ops.letters.cause_queries import Causes
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
+from harness.store.pruning import BATCH, FeaturePruners, PruneRun
 
 if TYPE_CHECKING:
     from harness.schema.migrations import LockTimeouts
@@ -78,8 +84,6 @@ def run_prune(
 ) -> dict[str, int]:
     """Prune with the app's retention settings, and return the counts."""
     settings = harness.settings
-    kept = None if settings.keep_received is None else timedelta(days=settings.keep_received)
-    prune_received(harness.database, harness.store, settings.service, kept)
     counts = prune(
         harness.database,
         harness.store,
@@ -87,11 +91,11 @@ def run_prune(
         processed_ttl=settings.processed_ttl,
         dead_letters_ttl=settings.dead_letters_ttl,
         events=harness.events,
+        features=_list_pruners(harness),
         progress=progress,
         remember={spec.consumer: spec.remember for spec in harness.jobs().values() if spec.remember},
         actor=actor,
         with_messages=settings.audit_messages_ttl == "dead_letter",
-        once_databases=get_once_databases(harness) if settings.once_databases else None,
     )
     try:
         _prune_operations(harness)
@@ -117,6 +121,31 @@ def run_prune(
             log.error("prune: %s", with_app(str(error)))
             counts["failed"] += 1
     return counts
+
+
+def _prune_limits(run: PruneRun) -> None:
+    """Delete old records of merged jobs, and the keys of limits that are idle. The two features share a transaction."""
+    deleted = BATCH
+    since = None
+    while deleted == BATCH:
+        with run.database.begin("prune_limits") as session:
+            if not run.store.get(LimitKeys).exists(session):
+                return
+            merges, since = run.store.get(UniqueJobs).prune(session, run.service, run.processed_ttl, BATCH, since)
+            deleted = max(merges, run.store.get(LimitKeys).prune(session, run.service, BATCH))
+
+
+#: The pruners that depend on no setting.
+PRUNERS = FeaturePruners(before_fences=[prune_statuses], after_fences=[prune_once_fences], leftovers=[_prune_limits])
+
+
+def _list_pruners(harness: Runtime) -> FeaturePruners:
+    settings = harness.settings
+    kept = None if settings.keep_received is None else timedelta(days=settings.keep_received)
+    pruners = PRUNERS._replace(before_fences=[partial(prune_received, kept), *PRUNERS.before_fences])
+    if settings.once_databases:
+        return pruners._replace(elsewhere=[partial(prune_once_databases, get_once_databases(harness))])
+    return pruners
 
 
 def _prune_operations(harness: Runtime) -> None:

@@ -14,6 +14,7 @@ import psutil
 
 from benchmarks.processes import family
 from harness.maintenance.prune import DAY, prune
+from harness.ops.periodic.actions import PRUNERS
 from tests.campaigns.production.load import Load, Shape
 from tests.campaigns.production.tasks import SERVICE, TABLES, Tasks, build_tasks
 from tests.campaigns.production.trends import SNAPSHOT, Sample
@@ -147,4 +148,4 @@ def _prune(tasks: Tasks, state: State) -> int:
         INSERT INTO core.processed_jobs (job_id, consumer, state, processed_at)
         VALUES (gen_random_uuid(), '{SERVICE}/work', 'done', now() - interval '8 days')""")
     harness = tasks.harness
-    return prune(harness.database, harness.store, SERVICE, 7 * DAY, 7 * DAY, harness.events)["fences"]
+    return prune(harness.database, harness.store, SERVICE, 7 * DAY, 7 * DAY, harness.events, PRUNERS)["fences"]

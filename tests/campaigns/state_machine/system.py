@@ -32,6 +32,7 @@ from harness.failures.failure import Failure, Kind
 from harness.failures.policy import Policy
 from harness.maintenance.prune import prune
 from harness.maintenance.replay import discard, replay
+from harness.ops.periodic.actions import PRUNERS
 from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
 from harness.store.enqueue import Entry, insert_jobs
 from harness.store.inbox import Arrival, InboxRow
@@ -278,7 +279,7 @@ class System:
         return (str(done),)
 
     def prune(self) -> Result:
-        counts = prune(self.database, self.store, self.service, world.FENCE_TTL, world.LETTER_TTL, Events())
+        counts = prune(self.database, self.store, self.service, world.FENCE_TTL, world.LETTER_TTL, Events(), PRUNERS)
         assert counts["failed"] == 0
         return (counts["fences"], counts["dead_letters"])
 

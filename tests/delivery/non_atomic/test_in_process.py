@@ -16,6 +16,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.delivery.non_atomic import NonAtomicAttempt
 from harness.failures.failure import Failure, Kind, Reason
 from harness.maintenance.prune import DAY, prune
+from harness.ops.periodic.actions import PRUNERS
 from harness.outcomes.outcome import Completed
 from harness.schema.migrations import downgrade
 from harness.testing import Jobs
@@ -251,7 +252,7 @@ def test_fences_are_pruned_once_nothing_can_run_the_task_again(place, state):
                 "payload": None,
             }
             place.store.dead_letters.write(session, arrival(job_id, service="tests"), **details)
-    prune(place.database, place.store, "tests", 7 * DAY, 7 * DAY, place.events, remember={"tests/brief": DAY})
+    prune(place.database, place.store, "tests", 7 * DAY, 7 * DAY, place.events, PRUNERS, remember={"tests/brief": DAY})
     kept = {row[0] for row in state.sql("SELECT job_id FROM core.once_fences")}
     assert kept == {"recent", "just done", "waiting", "running", "dead", "suffixed", "other service"}
 

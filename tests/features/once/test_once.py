@@ -3,15 +3,18 @@
 import os
 import random
 from contextlib import closing
+from copy import copy
 from uuid import uuid4
 
 import pytest
 from celery import Celery
 
 from harness import Harness
+from harness.features.once.queries import OnceFences
 from harness.maintenance.prune import DAY, prune
 from harness.maintenance.replay import replay
 from harness.ops.letters.edit import edit
+from harness.ops.periodic.actions import PRUNERS
 from harness.store.dead_letters import Destination
 from tests.rigs.workers import until
 
@@ -24,14 +27,19 @@ def get_steps(site, job_id):
 
 def replay_letter(site, job_id, **options):
     letter = until(lambda: (found := site.state.letter(job_id)) and found.status == "pending_review" and found, 60)
-    replay(site.place.database, site.place.store, "tests", letter.id, "test", site.place.events, **options)
+    store = copy(site.place.store)
+    store.job_rows = [store.get(OnceFences)]  # as `Harness` does
+    replay(site.place.database, store, "tests", letter.id, "test", site.place.events, **options)
 
 
 def age_and_prune(site):
     for table, column in (("once_fences", "created_at"), ("processed_jobs", "processed_at")):
         site.state.sql(f"UPDATE core.{table} SET {column} = {column} - interval '30 days'")
     site.state.sql("UPDATE core.dead_letters SET resolved_at = resolved_at - interval '30 days'")
-    assert prune(site.place.database, site.place.store, "tests", 7 * DAY, 90 * DAY, site.place.events)["failed"] == 0
+    assert (
+        prune(site.place.database, site.place.store, "tests", 7 * DAY, 90 * DAY, site.place.events, PRUNERS)["failed"]
+        == 0
+    )
 
 
 def count_fences(site, job_id):

@@ -27,6 +27,7 @@ from harness.maintenance.prune import prune
 from harness.maintenance.replay import discard, replay, replay_many
 from harness.ops.audit import seals as audit_seals
 from harness.ops.jobs.cancel import cancel
+from harness.ops.periodic.actions import PRUNERS
 from harness.schema.migrations import grants
 from harness.store.audit import Action
 from harness.store.fence import Key
@@ -225,7 +226,7 @@ def test_every_action_is_audited(place: Place) -> None:
     ]
 
     place.run("UPDATE core.dead_letters SET resolved_at = now() - interval '91 days' WHERE resolved_at IS NOT NULL")
-    prune(*args, 7 * 86_400, 90 * 86_400, place.events)
+    prune(*args, 7 * 86_400, 90 * 86_400, place.events, PRUNERS)
     assert tuple(run()[6]) == ("purged", None, "harness.prune", None, "acme", {"dead_letters": 2})
 
     place.wait("waits")

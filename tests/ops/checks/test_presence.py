@@ -12,6 +12,7 @@ from sqlalchemy import event
 from harness import Harness
 from harness.features.sources.receiver import ReceiverHeartbeats
 from harness.maintenance.prune import prune
+from harness.ops.periodic.actions import PRUNERS
 from harness.store.monitoring.heartbeats import HeartbeatSender
 from tests.ops.checks.rig import checked_app
 from tests.rigs.dead_letters import Place
@@ -121,7 +122,7 @@ def test_old_heartbeats_are_pruned(place: Place) -> None:
     for service, name in (("billing", "old"), ("billing", "new"), ("shop", "old")):
         HeartbeatSender(place.database, place.store.heartbeats, service, "relay", name).send()
     place.run("UPDATE core.presence SET seen_at = now() - interval '8 days' WHERE name = 'old'")
-    prune(place.database, place.store, "billing", 604_800, 7_776_000, place.events)
+    prune(place.database, place.store, "billing", 604_800, 7_776_000, place.events, PRUNERS)
     assert sorted(map(tuple, place.run("SELECT service, name FROM core.presence"))) == [
         ("billing", "new"),
         ("shop", "old"),

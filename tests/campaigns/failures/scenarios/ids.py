@@ -17,6 +17,7 @@ def pruned(rig: Rig) -> None:
     """Prune the job's expired fence, then send a duplicate with an old timestamp."""
     from harness.db.database import Database
     from harness.maintenance.prune import prune
+    from harness.ops.periodic.actions import PRUNERS
     from harness.outcomes.outcome import Events
     from harness.store.store import Store
     from tests.rigs.workers import until
@@ -33,6 +34,7 @@ def pruned(rig: Rig) -> None:
             processed_ttl=7 * 86_400.0,
             dead_letters_ttl=90 * 86_400.0,
             events=Events(),
+            features=PRUNERS,
         )
         database.dispose()
         assert rig.state.fence(job_id) is None
