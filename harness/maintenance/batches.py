@@ -105,6 +105,14 @@ class Batches:
     #: The replay count of each dead letter before its batch. A COMMIT that seems to fail may have replayed it.
     seen: dict[int, int] = field(default_factory=dict)
 
+    def audit_start(self, count: int) -> None:
+        """Audit the action on `count` dead letters as a whole. Each also gets its own entry."""
+        details = {"act": str(self.action), "dead_letters": count}
+        with self.database.begin("bulk") as session:
+            self.store.audit.write(
+                session, service=self.service, actor=self.actor, action=Action.bulk, reason=self.reason, details=details
+            )
+
     def attempt(self, letter_ids: list[int]) -> bool:
         """Handle all of a full batch, or return False so that the caller handles each by itself.
 

@@ -364,17 +364,14 @@ def replay_many(
     With `in_batches`, those that are free and need no individual check share transactions. `progress` is then called
     after the whole batch has committed.
     """
-    batches = None
-    if in_batches and to in (None, Destination()):
-        batches = Batches(Action.replayed, database, store, service, actor, events, reason, WAIT_MS_OF_MANY, dry_run)
+    batches = Batches(Action.replayed, database, store, service, actor, events, reason, WAIT_MS_OF_MANY, dry_run)
 
     def apply(letter_id: int) -> Result:
         where = (database, store, service, letter_id, actor, events)
-        seen = batches.seen.get(letter_id) if batches else None
         return replay(
             *where,
             reason,
-            seen=seen,
+            seen=batches.seen.get(letter_id),
             wait_ms=WAIT_MS_OF_MANY,
             to=to,
             rerun_finished=rerun_finished,
@@ -382,8 +379,7 @@ def replay_many(
             dry_run=dry_run,
         )
 
-    begin = partial(_begin_bulk, database, store, service, letter_ids, actor, Action.replayed, reason)
-    return _each(letter_ids, None if dry_run else begin, apply, Result.replayed, progress, batches)
+    return _each(letter_ids, batches, apply, progress, in_batches=in_batches and to in (None, Destination()))
 
 
 def discard_many(
@@ -401,53 +397,35 @@ def discard_many(
 ) -> dict[str, int]:
     """Discard dead letters like `replay_many`, counting `discarded`. Raises ReasonMissing before it starts."""
     reason = check_reason(reason)
-    batches = None
-    if in_batches:
-        batches = Batches(Action.discarded, database, store, service, actor, events, reason, WAIT_MS_OF_MANY, dry_run)
+    batches = Batches(Action.discarded, database, store, service, actor, events, reason, WAIT_MS_OF_MANY, dry_run)
 
     def apply(letter_id: int) -> Result:
         where = (database, store, service, letter_id, actor, events)
         return discard(*where, reason, wait_ms=WAIT_MS_OF_MANY, dry_run=dry_run)
 
-    begin = partial(_begin_bulk, database, store, service, letter_ids, actor, Action.discarded, reason)
-    return _each(letter_ids, None if dry_run else begin, apply, Result.discarded, progress, batches)
-
-
-def _begin_bulk(
-    database: Database,
-    store: Store,
-    service: str,
-    letter_ids: Sequence[int],
-    actor: str,
-    action: Action,
-    reason: str | None,
-) -> None:
-    """Audit an action on several dead letters. Each also gets its own entry."""
-    if len(letter_ids) > 1:
-        details = {"act": str(action), "dead_letters": len(letter_ids)}
-        with database.begin("bulk") as session:
-            store.audit.write(session, service=service, actor=actor, action=Action.bulk, reason=reason, details=details)
+    return _each(letter_ids, batches, apply, progress, in_batches=in_batches)
 
 
 def _each(
     letter_ids: Sequence[int],
-    begin: Callable[[], None] | None,
+    batches: Batches,
     apply: Callable[[int], Result],
-    wanted: Result,
     progress: Progress | None,
-    batches: Batches | None = None,
+    *,
+    in_batches: bool,
 ) -> dict[str, int]:
+    wanted = Result(batches.action)
     counts = {str(wanted): 0, str(Result.resolved): 0, "refused": 0, "failed": 0}
     outage: DatabaseUnavailable | None = None
     try:
-        if begin is not None:
-            _with_retries(begin)
+        if len(letter_ids) > 1 and not batches.dry_run:
+            _with_retries(partial(batches.audit_start, len(letter_ids)))
     except DatabaseUnavailable as error:
         outage = error
     distinct = list(dict.fromkeys(letter_ids))
     is_batched = False
     for position, letter_id in enumerate(distinct):
-        if batches is not None and outage is None and position % BATCH_SIZE == 0:
+        if in_batches and outage is None and position % BATCH_SIZE == 0:
             is_batched = batches.attempt(distinct[position : position + BATCH_SIZE])
         result: Result | Exception
         try:

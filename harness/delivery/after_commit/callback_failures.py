@@ -23,24 +23,23 @@ log = logging.getLogger("harness")
 _COMMITTED = "The job's writes are committed, so a replay only closes this dead letter."
 
 
-def record_callback_failure(context: Context, error: Exception, attempt: int) -> None:
-    """Write the dead letter of a callback of the job in `context`. Never raises, because the job has committed."""
-    failure = classify(error)
-    message = (
-        f"An after-commit callback of job {context.delivery.key.job_id} failed: {failure.message}. {_COMMITTED} Do the "
-        "callback's work by hand, or move it to a task."
-    )
-    _record(context, replace(failure, message=message), attempt)
+def record_failure_after_commit(context: Context, error: BaseException, attempt: int, *, in_callback: bool) -> None:
+    """Write the dead letter of a callback, or of a handler that has raised after `job.commit()`.
 
-
-def record_failure_after_commit(context: Context, error: BaseException, attempt: int) -> None:
-    """Like `record_callback_failure`, for a handler that has raised after `job.commit()`."""
+    Never raises, because the job has committed.
+    """
     failure = classify(error)
-    message = (
-        f"Job {context.delivery.key.job_id} failed after job.commit(): {failure.message}. {_COMMITTED} Do the rest of "
-        "its work by hand, or move it to a task."
-    )
-    _record(context, replace(failure, message=message), attempt)
+    job_id = context.delivery.key.job_id
+    if in_callback:
+        what, rest = f"An after-commit callback of job {job_id} failed", "the callback's work"
+    else:
+        what, rest = f"Job {job_id} failed after job.commit()", "the rest of its work"
+    message = f"{what}: {failure.message}. {_COMMITTED} Do {rest} by hand, or move it to a task."
+    try:
+        with context.database.begin("callback_failed", job_key(job_id + AFTER_COMMIT, b"")) as session:
+            _write(context, session, context.delivery.arrival, replace(failure, message=message), attempt)
+    except Exception:
+        log.exception("Could not write the dead letter for what failed after the commit of job %s.", job_id)
 
 
 def write_skipped_callbacks(context: Context, session: Session, job: Arrival) -> None:
@@ -51,15 +50,6 @@ def write_skipped_callbacks(context: Context, session: Session, job: Arrival) ->
     )
     failure = Failure(Kind.outcome_unknown, "CallbacksInterrupted", message, fingerprint="callbacks-interrupted")
     _write(context, session, job, failure, attempt=1)
-
-
-def _record(context: Context, failure: Failure, attempt: int) -> None:
-    job = context.delivery.arrival
-    try:
-        with context.database.begin("callback_failed", job_key(job.job_id + AFTER_COMMIT, b"")) as session:
-            _write(context, session, job, failure, attempt)
-    except Exception:
-        log.exception("Could not write the dead letter for what failed after the commit of job %s.", job.job_id)
 
 
 def _write(context: Context, session: Session, job: Arrival, failure: Failure, attempt: int) -> None:

@@ -19,7 +19,7 @@ from harness.db.charsets.encoding import escaping
 from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.delivery.admission import NextStep, Stored, admit, removes_row
 from harness.delivery.after_commit.callback_claims import CallbackClaim
-from harness.delivery.after_commit.callback_failures import record_callback_failure
+from harness.delivery.after_commit.callback_failures import record_failure_after_commit
 from harness.delivery.attempt import explain_error
 from harness.delivery.context import Context, Failed, Handler
 from harness.delivery.hashed_ids import inherit_hashed_fences
@@ -212,7 +212,7 @@ class SharedAttempt:
         return True
 
     def _record_callback_failure(self, job: Job, error: Exception) -> None:
-        record_callback_failure(self._build_context(job), error, job.attempt)
+        record_failure_after_commit(self._build_context(job), error, job.attempt, in_callback=True)
 
     def _build_context(self, job: Job) -> Context:
         delivery = next(each for each in self._fenced.values() if each.arrival.job_id == job.id)
