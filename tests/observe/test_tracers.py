@@ -97,7 +97,7 @@ def test_background_work_adds_no_traces(request, redis_url, database, state, tmp
     environment = {"TRACER": tracer, "SPANS": str(file), "HAS_JOB": has_job}
     environment |= request.getfixturevalue("datadog") if tracer == "datadog" else {}
     worker = Worker(redis_url, database, tmp_path / "log", concurrency=1, options=["-P", pool], environment=environment)
-    worker.app = "tests.worker.idle_traced_app"
+    worker.app = "tests.observe.idle_traced_app"
 
     def read():
         return [json.loads(line) for line in file.read_text().split("\n")[:-1]]
@@ -132,7 +132,7 @@ def test_async_job_commits_once_and_is_traced(request, redis_url, database, stat
     environment = {"TRACER": tracer, "SPANS": str(file), "HAS_JOB": "", "ASYNC_DRIVER": driver}
     environment |= request.getfixturevalue("datadog") if tracer == "datadog" else {}
     worker = Worker(redis_url, database, tmp_path / "log", concurrency=1, environment=environment)
-    worker.app = "tests.worker.idle_traced_app"
+    worker.app = "tests.observe.idle_traced_app"
 
     def find_traces(is_wanted):
         return {span["trace"] for span in map(json.loads, file.read_text().split("\n")[:-1]) if is_wanted(span)}

@@ -180,7 +180,7 @@ if os.environ.get("TOLD"):
     recorded_hooks.install(app, harness)
 
 if os.environ.get("TRACED"):
-    from tests.worker import traced
+    from tests.observe import traced
 
     traced.install(app, harness)
 

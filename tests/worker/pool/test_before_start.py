@@ -6,7 +6,7 @@ from sqlalchemy import make_url, text
 from tests.rigs.apps.shop import run
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
-from tests.worker import before_start_app
+from tests.worker.pool import before_start_app
 
 
 @pytest.fixture(scope="module")

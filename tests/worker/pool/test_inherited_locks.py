@@ -21,7 +21,7 @@ IS_COMPLETE = True
 @pytest.fixture
 def shop(redis_url, database, tmp_path):
     (tmp_path / "gated_module.py").write_text(GATED_MODULE)
-    with Shop(redis_url, database, tmp_path, app="tests.worker.forking_app") as made:
+    with Shop(redis_url, database, tmp_path, app="tests.worker.pool.forking_app") as made:
         yield made
 
 

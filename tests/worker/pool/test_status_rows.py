@@ -7,7 +7,7 @@ import pytest
 from harness import Permanent
 from tests.rigs.apps.shop import run
 from tests.rigs.workers import until
-from tests.worker.status_row_app import define
+from tests.worker.pool.status_row_app import define
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from tests.rigs.workers import until
 
 @pytest.fixture
 def shop(redis_url, database, tmp_path):
-    with Shop(redis_url, database, tmp_path, app="tests.worker.listening_app") as made:
+    with Shop(redis_url, database, tmp_path, app="tests.worker.reporting.listening_app") as made:
         (tmp_path / "runs").touch()
         harness = Harness(made.client, database_url=database, track=["*"], sentry=False)
         yield made
@@ -94,7 +94,7 @@ def test_run_describes_its_message_and_times(shop):
 @pytest.mark.parametrize("transport", ["redis", "harness"])
 def test_wait_of_a_delayed_run_starts_when_it_is_due(transport, redis_url, database, tmp_path):
     broker = redis_url if transport == "redis" else "harness://"
-    with Shop(broker, database, tmp_path, app="tests.worker.listening_app") as shop:
+    with Shop(broker, database, tmp_path, app="tests.worker.reporting.listening_app") as shop:
         (tmp_path / "runs").touch()
         shop.client.conf.harness_track = ["*"]
         harness = shop.harness or Harness(shop.client, database_url=database, sentry=False)

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.slow
 
 
 class StallingWorker(Worker):
-    app = "tests.worker.stalling_app"
+    app = "tests.worker.reporting.stalling_app"
 
 
 @pytest.fixture

@@ -41,7 +41,7 @@ def shop(console, place, redis_url, tmp_path, monkeypatch):
     """Provide the tracked tasks and the job of `listening_app`, as the console's service."""
     monkeypatch.setattr("harness.worker.reporting.queues.BROKER_TIMEOUT", 60)
     console.celery.conf.update(broker_url=redis_url, task_default_queue="jobs")
-    with Shop(redis_url, place.url, tmp_path, app="tests.worker.listening_app") as made:
+    with Shop(redis_url, place.url, tmp_path, app="tests.worker.reporting.listening_app") as made:
         sender = Harness(made.client, database_url=place.url, track=["*"], sentry=False)
         yield made
         sender.close()

@@ -10,7 +10,7 @@ from tests.rigs.workers import on_one_broker, until
 def test_job_completes_after_error_outside_handler(pool, start_worker, sender, state, odd_jobs):
     start_worker(
         concurrency=1,
-        options=["-P", pool, "-I", "tests.worker.guarantees.pool_errors"],
+        options=["-P", pool, "-I", "tests.worker.pool.pool_errors"],
         worker_prefetch_multiplier=4,
         broker_transport_options={"visibility_timeout": 3600},
     )
