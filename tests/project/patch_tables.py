@@ -2,7 +2,8 @@
 
 import re
 
-from harness.ops.checks.patches import INSPECTIONS, PATCHES, PRIVATE_NAMES
+from harness.ops.checks.private_names import PRIVATE_NAMES
+from tests.project.patches import INSPECTIONS, PATCHES
 from tests.rigs.workers import ROOT
 
 PAGE = ROOT / "PATCHES.md"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.ops.checks.patches import INSPECTIONS
+from tests.project.patches import INSPECTIONS
 
 ROOT = Path(__file__).resolve().parents[2]
 IGNORES = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["ruff"]["lint"]["per-file-ignores"]

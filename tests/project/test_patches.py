@@ -1,7 +1,8 @@
-"""`harness.ops.checks.patches` declares every private name of another library that the package uses."""
+"""Every private name of another library that the package uses is declared, in `patches` or in the startup check."""
 
-from harness.ops.checks.patches import OTHER_NAMES, PRIVATE_NAMES
+from harness.ops.checks.private_names import PRIVATE_NAMES
 from tests.project import patch_tables
+from tests.project.patches import OTHER_NAMES
 from tests.project.private_uses import find_private_uses
 
 VERIFIED = {name for names in PRIVATE_NAMES.values() for name in names}
