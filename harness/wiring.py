@@ -9,9 +9,8 @@ from celery.worker.components import Pool
 from harness.brokers.postgresql import is_postgresql
 from harness.features.bundles.bootstep import BundlesStep
 from harness.features.bundles.bundler import Bundler
-from harness.features.history.bootstep import HistoryStep
 from harness.features.history.describe import Describer
-from harness.features.history.recorder import HistoryRecorder
+from harness.features.history.recorder import HistoryRecorder, HistoryStep
 from harness.features.limits.relay_filter import LimitsFilter
 from harness.features.once import api  # noqa: F401  # imported before the pool forks
 from harness.features.once.origins import OriginsStep

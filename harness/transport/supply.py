@@ -22,8 +22,7 @@ from harness.runtime import Runtime
 from harness.schema.relay_error import RELEASED
 from harness.schema.tables import outbox_service
 from harness.store.inbox import InboxRow, load_message
-from harness.worker.sidecars.prefilter import build_prefilter
-from harness.worker.sidecars.relay import build_lease_terms, build_outlet
+from harness.worker.sidecars.relay import build_lease_terms, build_outlet, build_prefilter
 
 #: Takes a leased row's message, with whether it has been delivered before.
 Deliver = Callable[[Lease, Message, bool], None]

@@ -72,7 +72,7 @@ PATCHES = (
         "Workers that spawn their pool",
     ),
     Patch(
-        ["worker/spawning/other_apps.py"],
+        ["worker/spawning/bootstep.py"],
         "A task's `request_stack`, and the methods that act on its request",
         "The tasks of other Celery apps, in a spawned pool process",
     ),
@@ -187,7 +187,7 @@ INSPECTIONS = (
         "The bytecode of such a callback and of the handler's stack, for a global that changes between them",
     ),
     Inspection(["transaction/sqlalchemy/connector.py"], "The closure that holds an engine's `connect_args`"),
-    Inspection(["canvas/sentry_redis.py"], "The closure of Sentry's Redis wrapper, to skip it in an unsampled trace"),
+    Inspection(["canvas/redis_results.py"], "The closure of Sentry's Redis wrapper, to skip it in an unsampled trace"),
     Inspection(["jobs/send/caller.py"], "zope.sqlalchemy's list of joined sessions, to mark one as changed"),
     Inspection(["jobs/transactions.py"], "A handler's bytecode, for `job.commit()` where it cannot work"),
     Inspection(

@@ -6,8 +6,8 @@ from typing import Any
 
 from celery import bootsteps, signals
 
+from harness.features.bundles.child import QUOTA
 from harness.features.bundles.progress import MEMORY_BYTES, map_progress_memory, use_progress_memory
-from harness.features.bundles.recycling import QUOTA
 from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
 from harness.worker.spawning.inheritance import is_spawning, map_shared_memory, on_spawn

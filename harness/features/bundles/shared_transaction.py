@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import pickle
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from celery import current_app
+from celery import current_app, signals
 from celery._state import _task_stack
 from celery.app.task import Context
 from sqlalchemy.orm import Session
@@ -22,20 +23,59 @@ from harness.delivery.job import Batch, Job, build_job
 from harness.failures.failure import Failure
 from harness.features.bundles.attempt import BundleCallbacks, BundleResult, Member, SharedAttempt, Sharing, can_share
 from harness.features.bundles.progress import BundleProgress
-from harness.features.bundles.receivers import find_active_receiver
 from harness.jobs.task import JobTask
+from harness.observe.reports import get_sentry_client
 from harness.outcomes.outcome import Completed
 from harness.runtime import Runtime
 from harness.transaction.transaction import CURRENT
 from harness.worker.pool.child import CurrentDelivery, JobCall, Reply, get_enforced_limit, load_job
 from harness.worker.pool.hooks import pool_is_ending
-from harness.worker.pool.sentry_scope import SavedScope
 
 log = logging.getLogger("harness")
 
 #: Seconds without sharing after the first lock conflict. Doubles with each further one, up to the maximum.
 FIRST_BACKOFF = 0.5
 MAX_BACKOFF = 10.0
+#: Celery's and the harness's own receivers do not affect what a handler writes.
+ALWAYS_PASSIVE = ("celery", "harness")
+
+
+class SavedScope:
+    """Carries a handler's Sentry tags and breadcrumbs to its job's events, which are reported after the commit.
+
+    Does nothing without sentry-sdk 2 or later.
+    """
+
+    def __init__(self) -> None:
+        self._isolate: Any = getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None)
+        self._scope: Any = None
+
+    @contextmanager
+    def record(self) -> Iterator[None]:
+        """Run the block in a scope of its own, and keep that scope."""
+        if self._isolate is None:
+            yield
+            return
+        with self._isolate() as self._scope:
+            self._scope.clear_breadcrumbs()
+            yield
+
+    @contextmanager
+    def restore(self) -> Iterator[None]:
+        """Apply the recorded scope to the events that the block sends."""
+        if self._scope is None:
+            yield
+            return
+        with self._isolate() as scope:
+            scope.update_from_scope(self._scope)
+            scope.clear_breadcrumbs()  # as Sentry's Celery integration does, so a processor has to add them
+            scope.add_event_processor(self._add_breadcrumbs)
+            yield
+
+    def _add_breadcrumbs(self, event: Any, hint: Any) -> Any:
+        if isinstance(crumbs := event.get("breadcrumbs"), dict):
+            crumbs["values"] = [*self._scope._breadcrumbs, *crumbs.get("values", ())]
+        return event
 
 
 @dataclass(slots=True)
@@ -191,3 +231,28 @@ def _task_context(task: JobTask, request: Mapping[str, Any]) -> Iterator[None]:
     finally:
         task.request_stack.pop()
         _task_stack.pop()
+
+
+def find_active_receiver(task: Any, passive: Sequence[str]) -> str | None:
+    """Return the dotted name of a receiver or hook of `task` that is not within one of the `passive` names.
+
+    Celery's tracer runs for each job only after the shared commit. That is too late for a receiver that sets up or
+    clears state which the handler uses, such as the current tenant, and for Sentry to record the handler's spans.
+    """
+    prefixes = tuple(f"{name}." for name in (*ALWAYS_PASSIVE, *passive))
+    receivers = [*signals.task_prerun._live_receivers(task), *signals.task_postrun._live_receivers(task)]
+    hooks = [task.before_start, task.after_return, task.app.loader.on_task_init, task.app.loader.on_process_cleanup]
+    for function in (*receivers, *hooks):
+        named = function if hasattr(function, "__qualname__") else type(function)
+        name = f"{named.__module__}.{named.__qualname__}"
+        if not f"{name}.".startswith(prefixes):
+            return name
+    return "sentry_sdk" if "sentry_sdk" not in passive and _would_sentry_lose_data() else None
+
+
+def _would_sentry_lose_data() -> bool:
+    """Return whether Sentry records spans, or is version 1, whose scopes `SavedScope` cannot carry."""
+    if (client := get_sentry_client()) is None:
+        return False
+    is_tracing = any(client.options.get(name) is not None for name in ("traces_sample_rate", "traces_sampler"))
+    return is_tracing or not hasattr(sys.modules["sentry_sdk"], "isolation_scope")

@@ -6,6 +6,9 @@ from collections import deque
 from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import islice
+from typing import Any
+
+from celery.concurrency.prefork import TaskPool as PreforkPool
 
 from harness.core.text import masked, with_app
 from harness.core.tracers import untraced
@@ -16,6 +19,8 @@ from harness.features.history.describe import MAX_ARGUMENT_LENGTH, MAX_ARGUMENTS
 from harness.features.history.queries import RunBatches
 from harness.features.history.values import StoredRun
 from harness.runtime import Runtime
+from harness.worker.bootsteps import OuterStep
+from harness.worker.extensions import get_extensions
 from harness.worker.reporting.runs import FinishedRun, notify
 
 log = logging.getLogger("harness")
@@ -177,3 +182,20 @@ class HistoryRecorder:
             marker.dropped = dropped
             self._batches.append(marker)
             self._batches_bytes += marker.size
+
+
+class HistoryStep(OuterStep):
+    """Start the recorder after the pool has forked, and close it after the pool's last task."""
+
+    def create(self, worker: Any) -> None:
+        listeners = get_extensions(Runtime.of(worker.app)).run_listeners
+        self._recorders = [each for each in listeners if isinstance(each, HistoryRecorder)]
+
+    def start_threads(self, worker: Any) -> None:
+        for recorder in self._recorders:
+            recorder.shares_arguments = not isinstance(worker.pool, PreforkPool)
+            recorder.start()
+
+    def stop(self, worker: Any) -> None:
+        for recorder in self._recorders:
+            recorder.close()

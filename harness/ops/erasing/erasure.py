@@ -20,7 +20,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_audit_entry
 from harness.ops.access.scope import Collaborator
 from harness.ops.erasing.erased_keys import ErasedKeys
-from harness.ops.erasing.erasure_queries import Erasure, OnceOwner, Subject
+from harness.ops.erasing.erasure_queries import Erasure, OnceOwner, Subject, forget_held, read_held
 from harness.ops.erasing.history import (
     UNREACHABLE_WORKERS,
     count_runs,
@@ -30,7 +30,6 @@ from harness.ops.erasing.history import (
     wait_for_workers,
 )
 from harness.ops.erasing.lineage import UNTRACEABLE, Lineage
-from harness.ops.erasing.reports import forget_held, read_held
 from harness.ops.errors import requiring_audit
 from harness.ops.jobs.actions import JobSteering
 from harness.ops.jobs.running import RunningJobs

@@ -3,16 +3,21 @@
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from sqlalchemy import Row, Table, text
 from sqlalchemy.orm import Session
 
 from harness.failures.reasons import tracked_consumer
+from harness.ops.access.scope import Scope
+from harness.ops.jobs.unfinished import HELD, UnfinishedTask
 from harness.schema import capabilities
 from harness.schema.tables import WITH_OUTBOX, Tables
 from harness.store.audit import Action
 from harness.store.inbox import loads
+from harness.store.monitoring.activity import Activity
+from harness.store.state import ALIVE
 
 #: The suffixes under which a job's message is stored again: an ID conflict, a failed after-commit callback, an edit
 #: and a tracked task's further run.
@@ -262,3 +267,25 @@ class Erasure:
     def _retained(self, subject: Subject) -> str:
         return f"""SELECT id FROM {self._log} a WHERE service = :service AND action = '{Action.dead_lettered}'
             AND {subject.sql()} AND EXISTS (SELECT FROM {self._messages} WHERE audit_id = a.id)"""
+
+
+def read_held(session: Session, scope: Scope) -> list[UnfinishedTask]:
+    """Return the tasks that live workers hold, if their arguments are reported or they are certain to run later."""
+    activity = Activity(scope.store.schema)
+    tasks = [
+        UnfinishedTask.load(facts, state, report["seen_at"], report["name"])
+        for report in (activity.read_latest(session, scope.service, ALIVE) if activity.exists(session) else ())
+        for state in HELD
+        for facts in report.get("unfinished", {}).get(state, {}).get("tasks", ())
+    ]
+    now = datetime.now(UTC)
+    return [task for task in tasks if task.arguments or (task.eta or now) > now]
+
+
+def forget_held(session: Session, scope: Scope) -> None:
+    """Remove the lists of the workers that have stopped reporting, because no later report will replace them."""
+    table = scope.store.tables.workers
+    if capabilities.has(session, table, "SELECT, UPDATE"):
+        update = f"""UPDATE {table.fullname} SET status = status || '{{"unfinished": {{}}}}'
+            WHERE service = :service AND seen_at < now() - interval '{ALIVE} s' AND status -> 'unfinished' <> '{{}}'"""
+        session.execute(text(update), {"service": scope.service})

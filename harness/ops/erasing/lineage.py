@@ -13,7 +13,7 @@ from harness.brokers.messages import TENANT, header_string
 from harness.features.history.queries import RunBatches
 from harness.features.history.values import RunFilter, StoredRun
 from harness.ops.access.scope import Scope
-from harness.ops.erasing.reports import read_held
+from harness.ops.erasing.erasure_queries import read_held
 from harness.ops.jobs.unfinished import UnfinishedTask
 from harness.schema import capabilities
 from harness.schema.tables import WITH_OUTBOX, PageCursor, Tenants, tables_of

@@ -29,8 +29,8 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.orm import Session
 
-from harness.arguments.message import Message
-from harness.brokers.messages import decode_payload, parse_timestamp
+from harness.arguments.message import Message, digest
+from harness.brokers.messages import BrokerMessage, decode_arguments, decode_payload, get_job_id, parse_timestamp
 from harness.brokers.outbox import EVENT, publish_stored
 from harness.brokers.postgresql import is_postgresql
 from harness.brokers.publisher import Publisher, connect, is_rejection, past_times
@@ -40,12 +40,14 @@ from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.removal.copies import find_live_services
-from harness.ops.removal.duplicates import find_duplicates
+from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.relay_error import IN_FLIGHT
 from harness.schema.tables import is_outbox, outbox_service
 from harness.store.audit import Action
-from harness.store.inbox import InboxRow
+from harness.store.enqueue import get_stored_digest
+from harness.store.fence import FenceState, Key
+from harness.store.inbox import InboxRow, load_message
 from harness.store.state import ALIVE
 from harness.transport.revocations import find_revoked
 
@@ -279,3 +281,59 @@ def _find_beat_entries() -> Any:
     """Return the harness's rows in django-celery-beat, or None. Other schedulers drop entries that are not declared."""
     models = sys.modules.get("django_celery_beat.models")
     return None if models is None else models.PeriodicTask.objects.filter(task__in=OWN_TASKS)
+
+
+@dataclass
+class Duplicates:
+    """The inbox rows that repeat a job.
+
+    Attributes:
+        row_ids: The rows whose job has finished, or waits in another row.
+        conflicts: The job IDs that a row uses with other arguments.
+    """
+
+    row_ids: set[int] = field(default_factory=set)
+    conflicts: set[str] = field(default_factory=set)
+
+
+def find_duplicates(harness: Runtime, session: Session) -> Duplicates:
+    """Return the service's duplicates. A second send of a job waits in the outbox until a worker judges it."""
+    inbox = harness.store.inbox.table
+    fences = harness.store.tables.processed_jobs
+    service = harness.settings.service
+    same_job = (fences.c.job_id == inbox.c.job_id) & (fences.c.consumer == inbox.c.consumer)
+    finished = (
+        select(inbox.c.id).join(fences, same_job).where(inbox.c.service == service, fences.c.state == FenceState.DONE)
+    )
+    found = Duplicates(set(session.scalars(finished)))
+    jobs = harness.jobs()
+    in_outbox = select(*harness.store.inbox.columns).where(
+        inbox.c.service == outbox_service(service), inbox.c.task.in_(jobs)
+    )
+    first_digests: dict[Key, bytes] = {}
+    for row in session.execute(in_outbox.order_by(inbox.c.id).execution_options(yield_per=100)):
+        message = load_message(row)
+        key = Key(get_job_id(BrokerMessage(message, False)), jobs[row.task].consumer)
+        own = _read_digest(harness, message)
+        look = harness.store.enqueueing.look([key])
+        stored = session.execute(look.sql, look.values).one()
+        if stored.state in (FenceState.DONE, FenceState.DEAD) or stored.row_id is not None:
+            known = get_stored_digest(stored, lambda other: _read_digest(harness, other))
+        elif key in first_digests:
+            known = first_digests[key]
+        else:
+            first_digests[key] = own
+            continue
+        if known is None or known == own or harness.store.forms.is_same(row.task, message, known):
+            found.row_ids.add(row.id)
+        else:
+            found.conflicts.add(key.job_id)
+    return found
+
+
+def _read_digest(harness: Runtime, message: Message) -> bytes:
+    """Return the digest of a message's arguments, or its body if they cannot be decoded."""
+    try:
+        return digest(*decode_arguments(harness.app, message))
+    except Exception:
+        return message.body

@@ -1,7 +1,9 @@
 """Rehearse a job: establish its result in two undisturbed runs, and then try to change it with each fault."""
 
+import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Self
@@ -12,21 +14,22 @@ from harness.core.lists import read_strings
 from harness.core.text import pluralize
 from harness.testing.rehearsal import remedies
 from harness.testing.rehearsal.backlog import Unfinished
-from harness.testing.rehearsal.callbacks import call
 from harness.testing.rehearsal.faults import Faults
 from harness.testing.rehearsal.journal import Called
 from harness.testing.rehearsal.report import Rehearsal, RehearsalError, RehearsalFailed, Trial, Verdict, format_value
-from harness.testing.rehearsal.runs import End, Raised, RehearsedRun
+from harness.testing.rehearsal.runs import End, Raised, RehearsedRun, call
 from harness.testing.rehearsal.sending import check_signature
 from harness.testing.rehearsal.stage import Stage
 from harness.testing.rehearsal.steps import FaultKind, PlannedFault, TaskForm
-from harness.testing.rehearsal.terminal import show_progress
 
 #: A run that overtakes another may take this many times as long as an undisturbed one, and at least these seconds.
 _OVERLAP_FACTOR = 3
 _LEAST_OVERLAP = 2.0
 #: The two duplicates, the lasting error and the kill after the handler are always tried.
 _FEWEST_FAULTS = 4
+#: Save the cursor and turn off wrapping. Then erase the rest of the line, and restore both.
+_BEFORE = "\x1b7\x1b[?7l"
+_AFTER = "\x1b[K\x1b[?7h\x1b8"
 
 
 @dataclass(frozen=True)
@@ -259,3 +262,12 @@ class Rehearser:
         """Return the work that still waits after this run, but not after an undisturbed one."""
         usual = {each.task for each in self._expected.postponed}
         return [each for each in run.postponed if each.task not in usual]
+
+
+def show_progress(text: str) -> None:
+    """Write `text` after the cursor, without moving that. An empty text erases the last one."""
+    if os.environ.get("TERM", "dumb") == "dumb":
+        return
+    with suppress(OSError), open("/dev/tty", "wb", buffering=0) as terminal:
+        if os.tcgetpgrp(terminal.fileno()) == os.getpgrp():  # a background job must not draw
+            terminal.write(f"{_BEFORE}{text}{_AFTER}".encode(errors="replace"))

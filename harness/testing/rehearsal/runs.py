@@ -1,13 +1,18 @@
 """Run the job under test once: send it, see its fault through, replay its dead letter and observe the result."""
 
+import asyncio
+import atexit
+import inspect
 import os
 import signal
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import cache
 from typing import Any
 
 from sqlalchemy import text
@@ -22,7 +27,6 @@ from harness.outcomes.outcome import Events
 from harness.store.dead_letters import DeadLetter
 from harness.testing.assertions import JobRows, job_rows
 from harness.testing.rehearsal.backlog import Unfinished
-from harness.testing.rehearsal.callbacks import call
 from harness.testing.rehearsal.journal import Called, CallEnded, Fetched, Fired, Reached, RunEnded, Settled, Started
 from harness.testing.rehearsal.plans import FaultPlan, Flag
 from harness.testing.rehearsal.report import RehearsalError, format_text
@@ -380,3 +384,24 @@ class RehearsedRun:
         if self.history.count(Fetched) == self.history.count(Settled) and not self._state and self.postponed:
             return f"{self.postponed[0].task}, which it has sent, was still waiting or running"
         return format_text(self._state) or "it was still running or retrying"
+
+
+def call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a function, and await its result if necessary."""
+    result = function(*args, **kwargs)
+    if not inspect.isawaitable(result):
+        return result
+    with ThreadPoolExecutor(1) as thread:  # an async test's own loop is running in this one
+        return thread.submit(_get_loop().run_until_complete, _await(result)).result()
+
+
+async def _await(awaitable: Awaitable[Any]) -> Any:
+    return await awaitable
+
+
+@cache
+def _get_loop() -> asyncio.AbstractEventLoop:
+    """Return the one loop of all rehearsals, because an async engine's pooled connections belong to their loop."""
+    loop = asyncio.new_event_loop()
+    atexit.register(loop.close)
+    return loop

@@ -4,27 +4,38 @@ import hashlib
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache, partial
 
+from harness.arguments import marks
+from harness.brokers.messages import SENT_AT, decode_payload, parse_timestamp
 from harness.brokers.postgresql import is_postgresql
 from harness.brokers.publisher import Publisher
 from harness.canvas.builtins import BUILTIN_JOBS
-from harness.core.errors import ConfigError
+from harness.canvas.callbacks import has_callbacks
+from harness.core.errors import ConfigError, Unrecorded
+from harness.core.ids import uuid7_time
 from harness.core.text import masked
 from harness.db.database import IDLE_TIMEOUT
-from harness.failures.failure import Kind, Reason
+from harness.db.errors import DatabaseUnavailable
+from harness.delivery.executor import Executor
+from harness.delivery.types import Delivery
+from harness.failures.failure import Failure, Kind, Reason
+from harness.observe.reports import build_event
+from harness.outcomes.outcome import Dead
 from harness.relay.catalog import Catalog
-from harness.relay.dispatcher import InboxDispatcher, LeaseTerms, Outlet
+from harness.relay.dispatcher import InboxDispatcher, LeaseTerms, Outlet, Rejected
 from harness.relay.loop import Relay
 from harness.relay.orphaned_leases import ABANDONED_AFTER
+from harness.relay.prefilter import Content, Prefilter
 from harness.relay.wake_up import WakeUp
 from harness.runtime import Runtime, is_job
+from harness.store.fence import FenceState
 from harness.store.inbox import Caps, InboxRow, is_outside
-from harness.worker.sidecars.external_queues import ExternalQueues
+from harness.worker.extensions import get_extensions
+from harness.worker.sidecars.external_queues import ExternalQueues, Misrouted
 from harness.worker.sidecars.forwarder import Forwarder
-from harness.worker.sidecars.prefilter import build_prefilter
 from harness.worker.sidecars.process import stop_on_signals
-from harness.worker.sidecars.rejections import record_rejection
 
 #: Seconds for which the relay of a service without jobs keeps listening after it has published a new row.
 LISTEN_FOR = 300.0
@@ -138,3 +149,40 @@ def identify_broker(harness: Runtime, place: str | None = None) -> str:
     broker = f"{masked(str(conf.broker_write_url))} {(conf.broker_transport_options or {}).get('global_keyprefix')}"
     text = broker if place is None else f"{broker} {place}"
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]
+
+
+def record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
+    """Record the dead letter and release the row's ordering key. Return False if the row has to stay."""
+    delivery = Delivery(row.arrival, row.generation, worker="relay", ordered=row.ordering_key if row.position else None)
+    context = harness.build_context(delivery, harness.jobs().get(row.task))
+    context.timeouts = replace(context.timeouts, outage_hold=0.0)
+    failure = Failure(Kind.broker, "BrokerRejected", str(error), fingerprint=f"{row.task}:rejected")
+    if isinstance(error, Misrouted):
+        failure = error.failure
+    try:
+        with harness.database.begin("rejection") as session:
+            fence = harness.store.fence.get(session, row.key)
+        if fence is not None and fence.state in (FenceState.DONE, FenceState.DEAD):
+            return False  # the row is the only record of callbacks that were not sent
+        outcome = Executor(context, failure).run()
+    except (DatabaseUnavailable, Unrecorded):
+        return False
+    harness.report(build_event(row.arrival, outcome))
+    return isinstance(outcome, Dead)
+
+
+def build_prefilter(harness: Runtime) -> Prefilter:
+    """Build the prefilter for the harness's service."""
+    service = harness.settings.service
+    filters = get_extensions(harness).relay_filters
+    read = partial(_read, harness)
+    return Prefilter(harness.database, harness.store, service, harness.jobs, read, filters, harness.highest_first)
+
+
+def _read(harness: Runtime, row: InboxRow) -> Content:
+    args, kwargs, embed = decode_payload(row.message, harness.accepts)
+    args, kwargs = marks.attach(args, kwargs, embed)
+    headers = row.message.headers
+    sent_at = parse_timestamp(headers.get(SENT_AT)) or uuid7_time(row.job_id)
+    is_plain = not (has_callbacks(embed or {}) or headers.get("expires") or headers.get("eta"))
+    return Content((tuple(args), dict(kwargs)), sent_at, is_plain)

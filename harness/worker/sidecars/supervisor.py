@@ -2,11 +2,12 @@
 
 import logging
 import os
+import selectors
 import signal
 import sys
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 
@@ -18,7 +19,6 @@ from harness.worker.reporting.counters import Pipe
 from harness.worker.sidecars.health import STARTUP, Pulse, SidecarHealth
 from harness.worker.sidecars.process import run_sidecar, start_child
 from harness.worker.sidecars.spawn import Launcher, may_need_worker_signals
-from harness.worker.sidecars.standby import StandbySidecar
 from harness.worker.sidecars.threads import SidecarThreads
 
 log = logging.getLogger("harness")
@@ -29,6 +29,39 @@ GRACE = 5.0
 LONG_GRACE = 40.0
 #: On macOS, the system frameworks that libpq uses can crash a forked process.
 IS_FORK_SAFE = sys.platform != "darwin"
+#: Seconds between a sleeping process's checks that its worker is alive. Only Linux signals the worker's death.
+CHECK_EVERY = 2.0
+
+
+class StandbySidecar:
+    """A child process that calls `main` once it is woken. Create it while the worker has no threads.
+
+    A later start is costly either way. A new interpreter imports the application again, and a fork inherits the locks
+    and files of the tasks that are running.
+    """
+
+    def __init__(self, main: Callable[[], int]) -> None:
+        self._pipe = Pipe()
+        self._worker_pid = os.getpid()
+        self.pid = start_child(partial(self._run_when_woken, main))
+
+    def wake(self) -> None:
+        """Have the process call `main`."""
+        self._pipe.write(b"")
+        self.close()
+
+    def close(self) -> None:
+        """Close the pipe in the calling process."""
+        self._pipe.close()
+
+    def _run_when_woken(self, main: Callable[[], int]) -> int:
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._pipe.reader, selectors.EVENT_READ)
+            while not selector.select(CHECK_EVERY):
+                if os.getppid() != self._worker_pid:
+                    return 0
+        self.close()
+        return main()
 
 
 class Supervisor:

@@ -1,5 +1,7 @@
 """The bootstep of a worker that spawns, and the start of its pool processes and embedded beat."""
 
+from __future__ import annotations
+
 import logging
 import mmap
 import os
@@ -7,12 +9,13 @@ import signal
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import billiard
 from billiard import reduction
 from billiard.context import get_spawning_popen
 from celery import Celery, bootsteps
+from celery._state import _get_active_apps
 from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.fixups.django import DjangoFixup
 from celery.worker.components import Beat, Pool
@@ -24,13 +27,17 @@ from harness.worker import install
 from harness.worker.sidecars.process import end_with_worker, remember_parent
 from harness.worker.spawning.comparison import Expectations
 from harness.worker.spawning.inheritance import BEFORE_IMPORT, get_calls, map_shared_memory
-from harness.worker.spawning.other_apps import share_requests
 from harness.worker.spawning.snapshot import AppSnapshot, find_names
+
+if TYPE_CHECKING:
+    from celery import Task
 
 log = logging.getLogger("harness")
 
 #: Seconds in which a process must have imported the app and the harness. Celery's default of 4 is meant for a fork.
 START_TIMEOUT = 60.0
+#: The attributes of a task that hold its running request, or act on it through the app's broker or result backend.
+_REQUEST_ATTRIBUTES = ("request_stack", "retry", "update_state", "send_event", "replace", "add_to_chord")
 
 
 @dataclass(frozen=True)
@@ -144,3 +151,22 @@ def _restore_app(parent: Parent) -> Celery:
             parent.expectations.enforce(harness)
         parent.expectations.restore_others(harness)
     return harness.app
+
+
+def share_requests(app: Celery) -> None:
+    """Give the tasks of the other apps the requests of their copies in `app`. No other app is finalized.
+
+    The worker runs its own copy of such a task. In a spawned process, Celery makes the task's global name refer to that
+    copy. Here the name keeps its app, so that `delay()` reaches the same broker and harness as it does in the worker.
+    """
+    for other in set(_get_active_apps()) - {app}:
+        for task in other._tasks.values():
+            _share_request(app, task)
+        for lazy_task in other._pending:
+            lazy_task.__then__(_share_request, app, lazy_task)
+
+
+def _share_request(app: Celery, task: Task) -> None:
+    if (copy := app.tasks.get(task.name)) is not None:
+        for name in _REQUEST_ATTRIBUTES:
+            setattr(task, name, getattr(copy, name))

@@ -5,7 +5,7 @@ from sqlalchemy import text
 
 from harness.outcomes.outcome import Events
 from harness.relay.dispatcher import PublishResult
-from harness.worker.sidecars.prefilter import build_prefilter
+from harness.worker.sidecars.relay import build_prefilter
 from tests.rigs.publishing import assemble_relay
 
 #: The waiters that have a start time.

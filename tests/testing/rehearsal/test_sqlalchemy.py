@@ -36,7 +36,7 @@ def test_rehearsal_that_has_tried_nothing_is_an_error(tmp_path, database, redis_
 
 @pytest.mark.process
 def test_progress_is_shown_on_a_terminal():
-    program = "from harness.testing.rehearsal.terminal import show_progress; show_progress('fault 1 of 9')"
+    program = "from harness.testing.rehearsal.rehearse import show_progress; show_progress('fault 1 of 9')"
     pid, terminal = pty.fork()
     if not pid:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # as pytest captures it
