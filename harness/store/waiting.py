@@ -233,9 +233,7 @@ class WaitingJobs:
         rows = session.execute(_parse(query), _values(service, which) | {"limit": limit or MAX_COUNTED})
         return {row.kind: WaitCount(*row) for row in rows}
 
-    def count_by_task(
-        self, session: Session, service: str, kind: Wait, tenants: Tenants, limit: int | None = None
-    ) -> Sequence[Row[Any]]:
+    def count_by_task(self, session: Session, service: str, kind: Wait, tenants: Tenants) -> Sequence[Row[Any]]:
         """Count the first rows of one kind by task, most first, as `task`, `queue`, `kind`, `jobs` and `since`.
 
         `example` is the ID of one of them.
@@ -243,7 +241,7 @@ class WaitingJobs:
         which = self._exclude_running(session, service, JobFilter((kind,), tenants=tenants))
         since = "at" if kind is Wait.broker else "created_at"
         query = _group_by_task(self._arms(session, which, False, ", created_at, task, queue"), since)
-        return session.execute(_parse(query), _values(service, which) | {"limit": limit or MAX_COUNTED}).all()
+        return session.execute(_parse(query), _values(service, which) | {"limit": MAX_COUNTED}).all()
 
     def count_retries(
         self, session: Session, service: str, tenants: Tenants, limit: int | None = None

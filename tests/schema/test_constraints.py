@@ -9,7 +9,7 @@ from sqlalchemy.exc import DBAPIError
 
 from harness.db.errors import sqlstate
 from harness.failures.failure import Reason
-from harness.schema.tables import FENCE_STATES
+from harness.store.fence import FenceState
 from harness.store.inbox import Arrival
 from tests.rigs.dead_letters import Place, arrival
 
@@ -57,7 +57,7 @@ def test_unknown_reason_status_or_state_is_rejected(place: Place, value: str) ->
 def test_every_defined_reason_and_state_is_accepted(place: Place) -> None:
     for reason in Reason:
         place.dead(f"r {reason}", reason=reason)
-    for state in FENCE_STATES:
+    for state in map(str, FenceState):
         place.run("UPDATE core.processed_jobs SET state = :state", state=state)
 
 

@@ -1,6 +1,5 @@
 """Records of ingested messages, written if `harness_keep_received` is set."""
 
-import base64
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,7 +12,7 @@ from sqlalchemy.orm import Session
 from harness.arguments.message import Message
 from harness.outcomes.state import JobState
 from harness.schema.tables import Tables
-from harness.store.enqueue import Statement, with_texts
+from harness.store.enqueue import Statement, to_base64, with_texts
 from harness.store.fence import Key
 from harness.store.inbox import dumps
 from harness.store.pruning import BATCH, PruneRun
@@ -91,8 +90,8 @@ class ReceivedMessages:
                 "consumer": key.consumer,
                 "task": task,
                 "job_id": key.job_id,
-                "digest": None if digest is None else _base64(digest),
-                "body": None if message is None else _base64(message.body),
+                "digest": None if digest is None else to_base64(digest),
+                "body": None if message is None else to_base64(message.body),
                 "headers": None if message is None else dumps(message.headers).decode("ascii"),
             }
             for source, key, task, digest, message in rows
@@ -156,7 +155,3 @@ def _load(row: Any) -> ReceivedMessage:
     if current.wait is not None or current.is_running:
         return ReceivedMessage(*facts, "waiting", row.ended_at)
     return ReceivedMessage(*facts, row.recorded_state, row.ended_at)  # the job's own rows have been pruned
-
-
-def _base64(data: bytes) -> str:
-    return base64.b64encode(data).decode("ascii")

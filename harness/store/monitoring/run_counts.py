@@ -82,25 +82,18 @@ class CountQueries:
         return capabilities.has(session, self.tables[subject], privileges, per_job=per_job)
 
     def build_addition(
-        self,
-        session: Session,
-        subject: Subject,
-        rows: Iterable[CountsRow],
-        *,
-        slot: str = "slot",
-        only_if: str = "true",
+        self, subject: Subject, rows: Iterable[CountsRow], *, slot: str = "slot", only_if: str = "true"
     ) -> tuple[str, dict[str, str]]:
         """Return a statement that adds `rows`, and its parameters but for `service`.
 
         Args:
-            session: The transaction in which to look up the schema's columns.
             subject: What the rows' names are of.
             rows: Several may have the same slot and name.
             slot: The expression that is stored for a row's `slot`.
             only_if: A condition without which nothing is added.
         """
         table = self.tables[subject].fullname
-        fields = self._get_fields(session, subject)
+        fields = self._get_fields(subject)
         grouped = defaultdict(list)
         for row in rows:
             grouped[row.slot, row.name].append(row.counts)
@@ -131,20 +124,20 @@ class CountQueries:
                     CountsRow(datetime.fromtimestamp(minute * 60, UTC), task if subject == "task" else queue, each)
                     for (minute, task, queue), each in counts.items()
                 )
-                statement, parameters = self.build_addition(session, subject, rows, slot=slot, only_if=only_if)
+                statement, parameters = self.build_addition(subject, rows, slot=slot, only_if=only_if)
                 statements.append(statement)
                 values |= parameters
         return statements, values
 
     def add(self, session: Session, service: str, subject: Subject, rows: Iterable[CountsRow]) -> None:
         """Add counts to those that are stored."""
-        query, values = self.build_addition(session, subject, rows)
+        query, values = self.build_addition(subject, rows)
         session.execute(text(query), values | {"service": service})
 
     def add_now(self, session: Session, service: str, subject: Subject, counts: Mapping[str, RunCounts]) -> None:
         """Add counts by name to the database's current minute."""
         rows = [CountsRow(_EPOCH, name, each) for name, each in counts.items()]
-        query, values = self.build_addition(session, subject, rows, slot=f"date_bin('1 min', now(), '{_EPOCH}')")
+        query, values = self.build_addition(subject, rows, slot=f"date_bin('1 min', now(), '{_EPOCH}')")
         session.execute(text(query), values | {"service": service})
 
     def subtract_failure(self, session: Session, service: str, subject: Subject, name: str, at: datetime) -> None:
@@ -164,7 +157,7 @@ class CountQueries:
     ) -> list[CountsRow]:
         """Return the rows of one task or queue, or with None those of all, oldest first."""
         query = f"""
-            SELECT slot, {subject}, {", ".join(self._get_fields(session, subject))}
+            SELECT slot, {subject}, {", ".join(self._get_fields(subject))}
             FROM {self.tables[subject].fullname}
             WHERE service = :service AND slot >= :since {"" if name is None else f"AND {subject} = :name"}
             ORDER BY slot"""
@@ -204,12 +197,12 @@ class CountQueries:
                 SELECT ctid FROM {table}
                 WHERE service = :service AND slot < now() - :age AND slot <> date_bin(:step, slot, '{_EPOCH}')
                 ORDER BY slot LIMIT {MERGE_BATCH} FOR UPDATE SKIP LOCKED
-            )) RETURNING slot, {subject}, {", ".join(self._get_fields(session, subject))}"""
+            )) RETURNING slot, {subject}, {", ".join(self._get_fields(subject))}"""
         rows = session.execute(text(query), {"service": service, "age": KEEP_MINUTES, "step": MERGED})
         return sorted((_load(row, subject) for row in rows.mappings()), key=lambda row: row.slot)
 
-    def _get_fields(self, session: Session, subject: Subject) -> list[str]:
-        """Return the fields of `RunCounts` that this schema stores for a subject."""
+    def _get_fields(self, subject: Subject) -> list[str]:
+        """Return the fields of `RunCounts` that are stored for a subject."""
         table = self.tables[subject]
         return [name for name in _COMBINED if name in table.c and name != subject]
 
