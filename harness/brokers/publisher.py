@@ -105,9 +105,7 @@ class Publisher:
     def close(self) -> None:
         """Drop the connection; the next call opens a new one."""
         connection, self._connection, self._sender = self._connection, None, None
-        if connection is not None:
-            with contextlib.suppress(Exception):  # a broken connection cannot close cleanly, and is dropped anyway
-                connection.release()
+        drop_connection(connection)
 
     def _open(self) -> "Sender":
         if self._sender is None:
@@ -139,9 +137,15 @@ def connect(app: Celery, **overrides: Any) -> Any:
     try:
         return connection.ensure_connection(max_retries=len(connection.alt) or 1, interval_start=0, timeout=5)
     except Exception:
-        with contextlib.suppress(Exception):  # the first error is the one to report
-            connection.release()
+        drop_connection(connection)
         raise
+
+
+def drop_connection(connection: Any) -> None:
+    """Release a broker connection, if there is one. Never raises."""
+    if connection is not None:
+        with contextlib.suppress(Exception):  # a broken connection cannot close cleanly, and is dropped anyway
+            connection.release()
 
 
 # Rows as messages

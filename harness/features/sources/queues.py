@@ -5,7 +5,6 @@ One connection serves all sources on the app's broker, including the replay queu
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -17,6 +16,7 @@ from kombu import Connection, Consumer, Queue
 
 from harness.brokers.connection import consumer_connection, get_queue_length
 from harness.brokers.messages import broker_message
+from harness.brokers.publisher import drop_connection
 from harness.core.text import masked
 from harness.features.sources.subscription import (
     Backlog,
@@ -134,9 +134,7 @@ class QueueSubscription(Subscription):
 
     def close(self) -> None:
         connection, self.connection, self.consumers = self.connection, None, []
-        if connection is not None:
-            with contextlib.suppress(Exception):  # a broken connection cannot close cleanly, and is dropped anyway
-                connection.release()
+        drop_connection(connection)
 
     def _consumer(self, source: Source) -> QueueConsumer:
         # For a source with an origin, this is its replay queue.

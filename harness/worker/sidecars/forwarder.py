@@ -4,7 +4,6 @@ import logging
 import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -14,7 +13,7 @@ from sqlalchemy import Row
 
 from harness.brokers.messages import BrokerMessage, build_delivery, mark_released
 from harness.brokers.outbox import EVENT, is_application_message, publish_stored
-from harness.brokers.publisher import connect, is_rejection
+from harness.brokers.publisher import connect, drop_connection, is_rejection
 from harness.brokers.sending import CONFIRM_TIMEOUT, WRITE_TIMEOUT
 from harness.canvas.publishing import AMBIGUOUS_ERRORS, PERMANENT_ERRORS
 from harness.core.text import bounded
@@ -143,9 +142,7 @@ class Forwarder:
     def close(self) -> None:
         """Drop the broker connection. The next message opens a new one."""
         connection, self._connection = self._connection, None
-        if connection is not None:
-            with suppress(Exception):  # a broken connection cannot close cleanly, and is dropped anyway
-                connection.release()
+        drop_connection(connection)
 
     def _publish(self, row: Row[Any]) -> Exception | None:
         """Publish a row. Return the error if this message is rejected, and raise it if the broker is unavailable."""
