@@ -159,7 +159,7 @@ def _may_share(task: JobTask) -> bool:
     backoff = _backoffs[task.name]
     if time.monotonic() < backoff.until:
         return False
-    if receiver := find_active_receiver(task, Runtime.of(task.app).settings.passive_receivers):
+    if receiver := _find_active_receiver(task, Runtime.of(task.app).settings.passive_receivers):
         log.warning(
             "Jobs of %s do not share transactions, because %s runs around each handler. If it only observes jobs, add "
             "it to harness_passive_receivers.",
@@ -233,7 +233,7 @@ def _task_context(task: JobTask, request: Mapping[str, Any]) -> Iterator[None]:
         _task_stack.pop()
 
 
-def find_active_receiver(task: Any, passive: Sequence[str]) -> str | None:
+def _find_active_receiver(task: Any, passive: Sequence[str]) -> str | None:
     """Return the dotted name of a receiver or hook of `task` that is not within one of the `passive` names.
 
     Celery's tracer runs for each job only after the shared commit. That is too late for a receiver that sets up or

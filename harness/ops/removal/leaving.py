@@ -105,7 +105,7 @@ class Leaver(Collaborator):
         is_behind = text(f"sequence IS NOT NULL AND NOT ({self.store.inbox.order.is_first('inbox')})")
         entries = _find_beat_entries()
         with self.scope.begin() as session:
-            duplicates = find_duplicates(self.harness, session).row_ids
+            duplicates = _find_duplicates(self.harness, session).row_ids
             tasks = rows.where(self._is_ours(), ~is_maintenance, _is_among(inbox.c.id, duplicates).is_(False))
             free = tasks.where(self._is_free(session))
             is_revoked = _is_among(inbox.c.id, find_revoked(session, self.harness))
@@ -195,7 +195,7 @@ class Leaver(Collaborator):
         """Delete the duplicates, the revoked tasks and the maintenance tasks."""
         inbox = self.store.inbox.table
         with self.scope.begin() as session:
-            found = find_duplicates(self.harness, session)
+            found = _find_duplicates(self.harness, session)
             if found.conflicts:
                 raise Refused(
                     f"Nothing was changed: {len(found.conflicts)} of the job IDs were used again with other arguments, "
@@ -296,7 +296,7 @@ class Duplicates:
     conflicts: set[str] = field(default_factory=set)
 
 
-def find_duplicates(harness: Runtime, session: Session) -> Duplicates:
+def _find_duplicates(harness: Runtime, session: Session) -> Duplicates:
     """Return the service's duplicates. A second send of a job waits in the outbox until a worker judges it."""
     inbox = harness.store.inbox.table
     fences = harness.store.tables.processed_jobs

@@ -93,7 +93,7 @@ def build_outlet(harness: Runtime, catalog: Catalog) -> Outlet:
         external,
         connect=publisher.open,
         outside=lambda row: is_outside(row) or external.holds(row) or _is_plain_task(harness, catalog, row),
-        dead_letter=partial(record_rejection, harness),
+        dead_letter=partial(_record_rejection, harness),
     )
 
 
@@ -151,7 +151,7 @@ def identify_broker(harness: Runtime, place: str | None = None) -> str:
     return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]
 
 
-def record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
+def _record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
     """Record the dead letter and release the row's ordering key. Return False if the row has to stay."""
     delivery = Delivery(row.arrival, row.generation, worker="relay", ordered=row.ordering_key if row.position else None)
     context = harness.build_context(delivery, harness.jobs().get(row.task))

@@ -115,7 +115,7 @@ def _start_pool_process(
     end_with_worker(signal.SIGKILL)
     if (expected := parent.expectations) is None:
         initialize(harness.app, *arguments)
-        share_requests(harness.app)
+        _share_requests(harness.app)
         return
     install.prepare_spawned_process()
     harness.tasks()  # Celery builds the tracers of the built-in jobs too
@@ -133,7 +133,7 @@ def _start_pool_process(
         _install_django_fixup(harness.app)
     for function, values in calls:
         function(harness, *values)
-    share_requests(harness.app)  # after tracking has wrapped `update_state`
+    _share_requests(harness.app)  # after tracking has wrapped `update_state`
     log.info("This spawned pool process has started.")  # the worker says that it is ready without waiting for it
 
 
@@ -153,7 +153,7 @@ def _restore_app(parent: Parent) -> Celery:
     return harness.app
 
 
-def share_requests(app: Celery) -> None:
+def _share_requests(app: Celery) -> None:
     """Give the tasks of the other apps the requests of their copies in `app`. No other app is finalized.
 
     The worker runs its own copy of such a task. In a spawned process, Celery makes the task's global name refer to that
