@@ -257,7 +257,8 @@ def _group(name: str, given: Any) -> Identity:
 def identity(request: Request) -> Identity:
     """Provide the caller's identity as a dependency."""
     access: Access = request.app.state.access
-    return access.identify(request)
+    request.state.identity = who = access.identify(request)  # an error page offers only what the caller may open
+    return who
 
 
 CurrentIdentity = Annotated[Identity, Depends(identity)]
@@ -283,7 +284,7 @@ def show_sign_in(request: Request, link: str = "", back: str = "") -> Response:
     if not link:
         root = _root(request).rstrip("/")
         text = "Enter your access token."
-        return HTMLResponse(plain_page(root, "Sign in", text, signs_in=True, back=back))
+        return HTMLResponse(plain_page(root, "Sign in", text, back=back))
     access: Access = request.app.state.access
     return _with_session(request, access.follow(request, link), back)
 

@@ -20,6 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from harness.core.errors import HarnessError, InvalidPayload, NoSuchDeadLetter, ReasonMissing, Refused
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_unavailable, sqlstate
+from harness.ops.access.identity import Permission
 from harness.ops.cache import QueryCache
 from harness.ops.console import access, pages
 from harness.ops.console.endpoints import api, bulk, limits_api, runs_api
@@ -218,5 +219,21 @@ def error_response(
         body = {"type": "about:blank", "title": title, "status": status, "detail": detail, **more}
         return JSONResponse(body, status, headers, media_type="application/problem+json")
     again = RETRY_AFTER if status == 503 and request.method == "GET" else 0
-    page = plain_page(str(request.scope.get("root_path", "")).rstrip("/"), title, detail, again=again)
+    page = plain_page(
+        str(request.scope.get("root_path", "")).rstrip("/"),
+        title,
+        detail,
+        again=again,
+        way_out=_choose_way_out(request),
+    )
     return HTMLResponse(page, status, headers)
+
+
+def _choose_way_out(request: Request) -> tuple[str, str]:
+    """Return the path and the text of an error page's link."""
+    who = getattr(request.state, "identity", None)
+    if who is None or who.may(Permission.view):
+        return "/", "Back to the overview"
+    if who.may(Permission.audit):
+        return "/audit", "Back to the audit log"
+    return "/sign-in", "Sign in with another token"

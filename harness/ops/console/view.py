@@ -220,9 +220,14 @@ def named(page: str) -> str:
     return "".join([part if part.startswith(_FIELD) else with_app(part) for part in _FIELDS.split(page)])
 
 
-def plain_page(root: str, title: str, detail: str, *, again: int = 0, signs_in: bool = False, back: str = "") -> str:
-    """Render an error or sign-in page, which needs no identity or database. It reloads after `again` seconds."""
-    given = {"root": root, "title": title, "detail": detail, "again": again, "signs_in": signs_in, "back": back}
+def plain_page(
+    root: str, title: str, detail: str, *, again: int = 0, way_out: tuple[str, str] | None = None, back: str = ""
+) -> str:
+    """Render a page that needs no identity or database. It reloads after `again` seconds.
+
+    An error page has the path and text of a link as `way_out`. Any other has the sign-in form, which leads to `back`.
+    """
+    given = {"root": root, "title": title, "detail": detail, "again": again, "way_out": way_out, "back": back}
     return named(templates().get_template("plain.html").render(given))
 
 

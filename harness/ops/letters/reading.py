@@ -335,6 +335,15 @@ class DeadLetterReader(Collaborator):
         with self.scope.begin() as session:
             return {*session.scalars(select(t.c.reason).where(*terms).distinct())} if ids else set()
 
+    def find_successions(self, rows: Iterable[Row]) -> dict[int, str]:
+        """Return `edited` or `superseded` for each of these dead letters that was closed in favour of another."""
+        if not (ids := tuple(row.id for row in rows if row.resolved_at is not None)):
+            return {}
+        which: dict[str, Any] = {"letter_id": ids, "action": (Action.edited, Action.superseded)}
+        with self.scope.begin() as session:
+            entries = self.store.audit.find(session, self.service, limit=len(ids), **which)
+        return {entry["letter_id"]: entry["action"] for entry in entries}
+
     def has_raised_limits(self, ids: Sequence[int]) -> bool:
         """Return whether clearing the stored time limits gives some of these dead letters more time, and none less."""
         if not ids:

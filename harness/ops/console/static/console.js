@@ -52,6 +52,8 @@ function merge(old, next) {
     return;
   }
   if (old.matches(KEPT) || old.isEqualNode(next)) return;
+  // The user owns `open`, except when the server changes its own choice, which it repeats as `data-open`.
+  if (old.hasAttribute("data-open") !== next.hasAttribute("data-open")) old.open = next.open;
   for (const name of new Set([...old.getAttributeNames(), ...next.getAttributeNames()])) {
     const value = next.getAttribute(name);
     // After an action that was not confirmed, its form keeps the token that makes a repeat safe.
@@ -185,7 +187,7 @@ async function visit(url, options = {}) {
   try {
     const { page, response } = await load(url, "visit", options);
     const closed = $(".confirm")?.dataset.asked.replace("review", "change");
-    const opened = new Set($$("details[open] > summary").map((each) => each.textContent));
+    const opened = new Set($$("details[open]:not([data-open]) > summary").map((each) => each.textContent));
     $("#main").replaceWith($("#main", page));
     for (const each of $$("details > summary")) each.parentNode.open ||= opened.has(each.textContent);
     $("#trouble").hidden = true;

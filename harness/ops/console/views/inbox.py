@@ -83,6 +83,7 @@ def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> d
     behind = view.reader.jobs.in_order(name, limit=4) if name and together <= 10 else []
     behind = [each for each in behind if each["dead_letter_id"] != row["letter_id"]][:3]
     return {
+        "letter_id": row["letter_id"],
         "name": name or "–",
         "title": f"{row['task']}: {first_line(error) or ADVICE[Reason(row['reason'])].said}",
         "href": f"/dead-letters/{row['letter_id']}",

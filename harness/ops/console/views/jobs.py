@@ -167,8 +167,10 @@ def _related(view: View, jobs: list[JobLife]) -> list[dict[str, str]]:
     ]
     found = {}
     for correlation in {*known} - {None}:
-        for row in view.reader.letters.find(Filter(correlation_id=correlation), limit=MAX_RELATED, payload=False).rows:
-            ended = "discarded" if row.status == "discarded" else "succeeded"
+        rows = view.reader.letters.find(Filter(correlation_id=correlation), limit=MAX_RELATED, payload=False).rows
+        successions = view.reader.letters.find_successions(rows)
+        for row in rows:
+            ended = successions.get(row.id) or ("discarded" if row.status == "discarded" else "succeeded")
             found[str(row.job_id), row.task] = "is a dead letter" if row.resolved_at is None else ended
         for each in view.reader.jobs.inbox(correlation_id=correlation, limit=MAX_RELATED, payload=False):
             found[each["job_id"], each["task"]] = "is waiting"

@@ -55,6 +55,7 @@ from harness.ops.letters.queues import ReplayQueues
 from harness.ops.letters.reading import MAX_COUNT
 from harness.ops.letters.retry_reading import RetryReader
 from harness.ops.records import Details, Page, Row
+from harness.store.audit import Action
 from harness.store.dead_letter_search import Filter
 
 #: Choices of the "since" filter, in seconds.
@@ -164,7 +165,7 @@ def letters(view: View) -> Rendering:
     model = {
         "heading": (count[0].upper() + count[1:] + of) if page.rows else "No dead letter matches",
         "lead": "Newest first. Select rows to replay or discard them." if page.rows else "",
-        "letters": [build_row(view, row, by_error=True) for row in page.rows],
+        "letters": build_rows(view, page.rows, by_error=True),
         "asked": asked,
         "warning": view.reader.letters.get_replay_warning([row.id for row in page.rows]),
         "queues": queues,
@@ -269,24 +270,32 @@ def first_line(error: str | None) -> str:
     return truncate((error or "").strip().partition("\n")[0], MAX_ERROR_LENGTH)
 
 
-def build_row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
-    status = None
+def build_rows(view: View, rows: Sequence[Row], *, by_error: bool) -> list[dict[str, Any]]:
+    """Return the rows of a list of dead letters, which shows either their errors or their arguments."""
+    successions = view.reader.letters.find_successions(rows)
+    return [
+        {
+            "id": row.id,
+            "job_id": row.job_id or f"dead letter {row.id}",
+            "second": name_error(row) if by_error else in_one_line(view.name_arguments(row.task, row.arguments)),
+            "tenant": row.tenant,
+            "died_at": row.died_at,
+            "status": _label_row(row, successions.get(row.id)),
+        }
+        for row in rows
+    ]
+
+
+def _label_row(row: Row, succession: str | None) -> StatusLabel | None:
+    if succession is not None:
+        return StatusLabel("Replaced" if succession == Action.edited else "Closed", "")
     if row.status == "replayed" and is_tracked(row.consumer):
-        status = StatusLabel("Replayed" if row.replays else "Withdrawn", "")
-    elif row.resolved_at is not None:
-        status = StatusLabel("Discarded", "") if row.status == "discarded" else StatusLabel("Succeeded", "green")
-    elif row.status == "replayed":
-        status = StatusLabel("Replaying", "")
-    elif row.replays:
-        status = StatusLabel("Failed again", "red")
-    return {
-        "id": row.id,
-        "job_id": row.job_id or f"dead letter {row.id}",
-        "second": name_error(row) if by_error else in_one_line(view.name_arguments(row.task, row.arguments)),
-        "tenant": row.tenant,
-        "died_at": row.died_at,
-        "status": status,
-    }
+        return StatusLabel("Replayed" if row.replays else "Withdrawn", "")
+    if row.resolved_at is not None:
+        return StatusLabel("Discarded", "") if row.status == "discarded" else StatusLabel("Succeeded", "green")
+    if row.status == "replayed":
+        return StatusLabel("Replaying", "")
+    return StatusLabel("Failed again", "red") if row.replays else None
 
 
 def _reason(view: View) -> Reason | None:
@@ -392,7 +401,7 @@ def cause(view: View, cause_id: int) -> Rendering:
         "until": UNTIL,
         "affected": affected if affected != [(None, found.open)] else [],
         "history": _build_cause_history(found),
-        "letters": [build_row(view, row, by_error=False) for row in page.rows],
+        "letters": build_rows(view, page.rows, by_error=False),
         "second": "Arguments",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
         "choose": False,

@@ -8,7 +8,7 @@ from typing import Any
 from harness.core.durations import format_duration
 from harness.features.history.values import INDEXED_PREFIX
 from harness.ops.console.view import ROWS, Rendering, View
-from harness.ops.console.views.letters import build_row
+from harness.ops.console.views.letters import build_rows
 from harness.ops.console.views.runs import search_runs
 from harness.ops.console.views.waits import describe_waiting
 from harness.ops.jobs.lookup import TaskLookup
@@ -63,7 +63,7 @@ def find_results(view: View, lookup: TaskLookup, words: str, batches: tuple[Page
         words,
         [describe_waiting(row) for row in waiting],
         unfinished[:ROWS],
-        [build_row(view, row, by_error=False) for row in letters],
+        build_rows(view, letters, by_error=False),
         # The history has no index for so short a prefix, and the page is full without it.
         skips_runs=len(words) < INDEXED_PREFIX and prefixed >= ROWS,
         # Hidden jobs can use up the search, and saying so only then would disclose them.

@@ -2,6 +2,7 @@
 
 import re
 from contextlib import closing
+from functools import partial
 
 import httpx2
 import pytest
@@ -15,6 +16,7 @@ from harness.ops.admin import Admin
 from harness.ops.console.pages import PAGES
 from harness.ops.letters.causes import count_causes
 from harness.schema.relay_error import PAUSED
+from harness.store.ordering import Position
 from harness.store.pauses import What
 from tests.ops.console.pages.conftest import serve
 from tests.ops.console.pages.night import make_app
@@ -134,6 +136,34 @@ def test_update_keeps_the_input_and_what_is_open(console, place, page):
     expect(page.locator("#told")).to_be_visible()
     expect(page.get_by_label("Reason")).to_have_value("Paid by hand")
     assert place.letter(letter).status == "pending_review"
+
+
+def test_list_that_the_server_opens_or_closes_follows_it_unless_its_user_has_chosen(console, place, page):
+    def block(key):
+        letter = place.dead(f"first-{key}", ordering_key=key, sequence=1)
+        with place.database.begin() as session:
+            place.store.order.keep_position(session, letter, Position(SERVICE, key, 1), blocks=True)
+        add(place, f"second-{key}", ordering_key=key, sequence=2)
+        return letter
+
+    def list_open():
+        page.mouse.move(0, 0)
+        refresh(console, page)
+        return page.locator("details[open] a").all_text_contents()
+
+    discard = partial(Admin(console.harness, Identity.superuser("Kim")).review.discard, reason="paid by hand")
+    first = block("a")
+    page.goto(f"{console.url}/inbox")
+    assert list_open() == ["second-a"]
+    second, _ = block("b"), block("c")
+    assert list_open() == []
+    page.locator("summary").nth(1).click()
+    discard(first)
+    assert list_open() == ["second-b"]
+    discard(second)
+    assert list_open() == ["second-c"]
+    page.locator("summary").click()
+    assert list_open() == []
 
 
 def test_rows_do_not_move_under_the_pointer_or_a_selection(console, place, page):

@@ -260,6 +260,16 @@ def test_emptied_last_page_shows_the_previous_one(console, tab):
     assert [each in page for each in ("100 dead letters", "job-002", "job-051", "job-052")] == [True, True, True, False]
 
 
+def test_list_of_closed_dead_letters_tells_an_edit_from_a_discard(console, tab, admin):
+    edited, discarded = fail(console, "a", "b")
+    admin.review.edit(edited, {"account": 8}, "wrong account")
+    admin.review.discard(discarded, "replaced by job c: by hand")
+    count(console)
+    for path in ("/dead-letters?which=closed", "/causes/1"):
+        tab.read(path)
+        expect(tab.page.locator("tbody .settled")).to_have_text(["Discarded", "Replaced"])
+
+
 def test_reopened_cause_shows_its_running_replay(console, tab):
     fail(console, "a", "b")
     tab.read("/causes/1?do=replay")
@@ -361,3 +371,14 @@ def test_auditor_starts_at_the_audit_log(open_tab):
     auditor = open_tab(Permission.audit, Permission.platform)
     assert auditor.read("/").startswith("Audit log")
     expect(auditor.page.get_by_role("navigation").get_by_role("link")).to_have_text(["Audit"])
+
+
+@pytest.mark.parametrize(
+    ("permission", "heading"),
+    [(Permission.view, "No problems"), (Permission.audit, "Audit log"), (Permission.replay, "Sign in")],
+)
+def test_refusal_links_to_a_page_that_its_user_may_open(open_tab, permission, heading):
+    user = open_tab(permission)
+    assert user.read("/trends").startswith("Not allowed")
+    user.page.get_by_role("link").click()
+    expect(user.page.locator("h1")).to_contain_text(heading)
