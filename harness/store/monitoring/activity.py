@@ -141,6 +141,13 @@ class Activity:
         query = f"SELECT DISTINCT jsonb_object_keys(status -> 'queues') FROM {self.workers} WHERE service = :service"
         return [*session.scalars(text(query), {"service": service})]
 
+    def list_foreign_queues(self, session: Session, service: str) -> list[str]:
+        """Return the queues that only other services' workers have consumed in the last day."""
+        query = f"""
+            SELECT name FROM {self.workers}, jsonb_object_keys(status -> 'queues') name
+            GROUP BY name HAVING NOT bool_or(service = :service)"""
+        return [*session.scalars(text(query), {"service": service})] if self.exists(session) else []
+
     def may_consume(self, session: Session, queue: str) -> bool:
         """Return False if no worker of any service has listed a queue in its report or its catalog."""
         query = f"""

@@ -15,6 +15,7 @@ from typing import Any
 
 import amqp
 from kombu.exceptions import ChannelError
+from sqlalchemy.exc import DBAPIError
 
 from harness.arguments.message import Message
 from harness.brokers.connection import get_queue_length
@@ -30,9 +31,11 @@ from harness.brokers.messages import (
 )
 from harness.brokers.postgresql import is_postgresql
 from harness.core.tracers import untraced
+from harness.db.errors import DatabaseUnavailable
 from harness.relay.feeds import Feeds, QueueDepth
 from harness.runtime import Runtime
 from harness.store.inbox import Caps
+from harness.store.monitoring.activity import Activity
 from harness.store.pauses import Pause, What
 from harness.worker.reporting.runs import read_queued_at
 
@@ -50,6 +53,8 @@ MAX_SCANNED = 100_000
 SCAN_PAGE = 2_000
 #: Maximum number of queues whose next message is read to see whether they are strays.
 MAX_OTHER_QUEUES = 100
+#: Seconds to wait for the broker's workers to name their queues.
+REPLY_TIMEOUT = 0.5
 
 
 class _ProbeSlots:
@@ -180,15 +185,17 @@ def get_routed_queues(harness: Runtime, tasks: Iterable[Any]) -> set[str]:
 def measure_queues(harness: Runtime, names: Iterable[str], *, with_strays: bool = True) -> list[QueueStats]:
     """Query the broker without consuming anything. Never raises, and returns within `BROKER_TIMEOUT`.
 
-    `with_strays` adds the other queues to which a task of the app was sent. Only Redis can list those.
+    `with_strays` adds the other queues to which a task of the app was sent. Only Redis can list those. If it has any,
+    leaving out those of other services may take as long again.
     """
     stats = {name: QueueStats(name) for name in sorted(names)}
+    known = {*stats}
 
     def measure(channel: Any) -> None:
         if is_postgresql(harness.app.conf):
             stats.update({name: QueueStats(name, *depth) for name, depth in measure_inbox(harness, stats).items()})
             return
-        strays = _find_stray_queues(harness, channel, {*stats}) if with_strays and is_redis(harness.app.conf) else ()
+        strays = _find_stray_queues(harness, channel, known) if with_strays and is_redis(harness.app.conf) else ()
         for name in chain([*stats], strays):
             with suppress(ChannelError):
                 depth = get_queue_length(channel, name)
@@ -199,7 +206,28 @@ def measure_queues(harness: Runtime, names: Iterable[str], *, with_strays: bool 
                 stats[name] = QueueStats(name, depth, oldest, consumers)
 
     _probe(harness, measure)
-    return [*stats.values()]
+    measured = [*stats.values()]
+    foreign = _find_foreign_queues(harness, {queue.name for queue in measured} - known)
+    return [queue for queue in measured if queue.name not in foreign]
+
+
+def _find_foreign_queues(harness: Runtime, strays: set[str]) -> set[str]:
+    """Return the strays that have workers after all. Another service may use the same task names.
+
+    Its workers' reports also cover an outage, but only if it shares the tables. Remote control reaches any app.
+    """
+    found = set[str]()
+
+    def ask(channel: Any) -> None:
+        with suppress(DatabaseUnavailable, DBAPIError), harness.database.begin("measure_queues") as session:
+            found.update(Activity(harness.store.schema).list_foreign_queues(session, harness.settings.service))
+        if not strays <= found:
+            workers = harness.app.control.inspect(timeout=REPLY_TIMEOUT, connection=channel.connection.client)
+            found.update(queue["name"] for queues in (workers.active_queues() or {}).values() for queue in queues)
+
+    if strays:
+        _probe(harness, ask)
+    return strays & found
 
 
 def _find_stray_queues(harness: Runtime, channel: Any, known: set[str]) -> Iterator[str]:
