@@ -29,7 +29,7 @@ from harness.arguments.redaction import (
     mentions_credential,
 )
 from harness.arguments.reprs import Repr, with_reprs
-from harness.brokers.messages import unpacked_body
+from harness.brokers.messages import NO_TASK, unpacked_body
 from harness.canvas.builtins import MAP
 from harness.failures.failure_records import FailureRecord
 from harness.runtime import Runtime, is_job
@@ -44,7 +44,7 @@ _CLEAR_TYPES = (_JSON, "application/x-python-serialize", "application/x-msgpack"
 
 
 class Masker:
-    """Mask the secrets of one job.
+    """Mask the secrets of one job. If this process does not know its task, any argument may be one.
 
     Args:
         harness: Provides the task's type hints.
@@ -52,20 +52,11 @@ class Masker:
         view: The decoded arguments, as returned by `build_view`.
         headers: The message headers.
         content_type: The message's, if it is known.
-        hides_unknown: Mask every argument of a task that this process does not know, and so cannot judge.
     """
 
     def __init__(
-        self,
-        harness: Runtime,
-        task: str,
-        view: Any,
-        headers: Mapping[str, Any],
-        content_type: str | None = None,
-        *,
-        hides_unknown: bool = False,
+        self, harness: Runtime, task: str, view: Any, headers: Mapping[str, Any], content_type: str | None = None
     ) -> None:
-        self._hides_unknown = hides_unknown
         self.harness = harness
         self.task = task
         self._is_encrypted = may_be_encrypted(view, headers, content_type)
@@ -163,8 +154,8 @@ class Masker:
         return replace(message, body=body, headers=self._scrub_known(headers), properties=properties)
 
     def _mask_view(self, task: str, view: Any, headers: Mapping[str, Any]) -> Any:
-        if self._hides_unknown and task not in self.harness.app.tasks:
-            return without_values(view) if view else view
+        if view and task != NO_TASK and task not in self.harness.app.tasks:
+            return view | without_values(view) if is_call(view) else {"body": MASK}
         signature = get_signature(self.harness, task)
         if not is_call(view):
             is_hidden = _is_hiding(headers)

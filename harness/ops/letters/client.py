@@ -247,9 +247,7 @@ class DeadLetterClient:
     def _describe(self, letter: DeadLetter) -> DeadLetterInfo:
         """Mask only what is shown. The message and the earlier failures would take most of a page's time."""
         message = letter.message
-        masker = Masker(
-            self._harness, letter.task, letter.payload, message.headers, message.content_type, hides_unknown=True
-        )
+        masker = Masker(self._harness, letter.task, letter.payload, message.headers, message.content_type)
         derived = {
             "queue": message.queue,
             "reason": str(letter.reason),

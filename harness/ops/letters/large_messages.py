@@ -21,13 +21,16 @@ _SAFE_TYPES = frozenset({"application/json", "application/x-msgpack"})
 BATCH = 100
 
 
-def search_messages(scope: Scope, session: Session, which: Filter) -> Filter:
-    """Complete a filter's arguments with the matches that only the messages show. They are read one at a time."""
+def search_messages(scope: Scope, session: Session, which: Filter, *, reveal: bool = False) -> Filter:
+    """Complete a filter's arguments with the matches that only the messages show. They are read one at a time.
+
+    The arguments of an unknown task are masked, so only `reveal` says that one of them has the value by position.
+    """
     others = replace(which, arguments=(), error=None, tenants=scope.tenants)
-    return replace(which, arguments=tuple(_complete(scope, session, others, each) for each in which.arguments))
+    return replace(which, arguments=tuple(_complete(scope, session, others, each, reveal) for each in which.arguments))
 
 
-def _complete(scope: Scope, session: Session, others: Filter, argument: Argument) -> Argument:
+def _complete(scope: Scope, session: Session, others: Filter, argument: Argument, reveal: bool) -> Argument:
     if argument.in_messages is not None:
         return argument
     search = scope.store.dead_letters.search
@@ -35,7 +38,7 @@ def _complete(scope: Scope, session: Session, others: Filter, argument: Argument
     argument = replace(argument, positions=(*argument.positions, *plain))
     ids = search.find_abbreviated(session, scope.service, others, argument)
     ids += search.find_undecoded(session, scope.service, others)
-    ids += search.find_unnamed(session, scope.service, others, argument, [*scope.harness.app.tasks])
+    ids += search.find_unnamed(session, scope.service, others, argument, [*scope.harness.app.tasks]) if reveal else []
     found = {}
     unsearched = []
     for letter in _load_summaries(scope, session, sorted({*ids})):
@@ -45,7 +48,8 @@ def _complete(scope: Scope, session: Session, others: Filter, argument: Argument
                 unsearched.append(letter.id)
         elif (reduced := _keep_match(call, letter.task, argument)) is not None:
             found[letter.id] = Masker(scope.harness, letter.task, reduced, letter.headers).hides(argument.value)
-        elif _is_unnamed(scope, letter, call, argument):
+        elif reveal and _is_unnamed(scope, letter, call, argument):
+            scope.audit_list(session, "dead_letter_ids", [(letter.tenant, letter.id)], reveal=True)
             unsearched.append(letter.id)
     return replace(argument, in_messages=found, unsearched=tuple(unsearched))
 
@@ -85,13 +89,10 @@ def _may_take(scope: Scope, task: str, name: str) -> bool:
 
 
 def _is_unnamed(scope: Scope, letter: Summary, call: dict[str, Any], argument: Argument) -> bool:
-    """Return whether the value is a visible positional argument of a task whose parameters are unknown."""
+    """Return whether the value is a positional argument of a task whose parameters are unknown."""
     if letter.task in scope.harness.app.tasks or argument.name in call["kwargs"]:
         return False
-    if not any(_contains(each, argument.value) for each in call["args"]):
-        return False
-    masker = Masker(scope.harness, letter.task, jsonable(call), letter.headers)
-    return not masker.hides(argument.value)
+    return any(_contains(each, argument.value) for each in call["args"])
 
 
 def _locate_in_plain_tasks(scope: Scope, name: str) -> Iterator[tuple[str, int]]:

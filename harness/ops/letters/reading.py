@@ -407,13 +407,13 @@ class DeadLetterReader(Collaborator):
         listed = replace(letter, error_message=masker.scrub(letter.error_message), traceback="", failures=[])
         return without_payload(listed)
 
-    def search_arguments(self, which: Filter) -> Filter:
+    def search_arguments(self, which: Filter, *, reveal: bool = False) -> Filter:
         """Return the filter with the `in_messages` and `unsearched` of its arguments filled in."""
         if not which.arguments:
             return which
         self.scope.require_everything(Permission.view_payload)
         with self.scope.begin() as session:
-            return search_messages(self.scope, session, which)
+            return search_messages(self.scope, session, which, reveal=reveal)
 
     def matching_ids(self, which: Filter, *, reveal: bool = False) -> list[int]:
         """Return the IDs of all matching dead letters, oldest first. A masked argument matches only with `reveal`."""

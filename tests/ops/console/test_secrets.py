@@ -97,6 +97,19 @@ def test_cli_masks_secrets_and_audits_payload_reads(place, sent):
     shell.close()
 
 
+def test_arguments_of_a_task_that_the_operators_process_lacks_are_masked_until_revealed(start, place, sent):
+    client, shell = start().client(*Permission), Shell(place.url)
+    place.run("""UPDATE core.dead_letters SET payload = CAST(:view AS jsonb)""", view=json.dumps(build_view(sent)))
+    for path in ("/dead-letters/1", "/causes/1", "/jobs?id=c-2", "/api/v1/dead-letters", "/api/v1/inbox"):
+        text = client.get(path).text
+        assert (MASK in text, "dummy-" in text) == (True, False), path
+    assert KEY in client.get("/api/v1/dead-letters/1?reveal=true").text
+    for command in ("dead-letters show 1 --full", "job c-2 --full", "audit show 1"):
+        assert "dummy-" not in shell(*command.split()).stdout + shell(*command.split(), "--json").stdout, command
+        assert KEY in shell(*command.split(), "--reveal").stdout
+    shell.close()
+
+
 def test_edit_keeps_masked_values_and_logs_none(console, place, sent):
     client = console.client(*Permission)
     values = client.get("/api/v1/dead-letters/1/form").json()["values"]

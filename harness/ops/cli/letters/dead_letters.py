@@ -501,7 +501,7 @@ def _search(admin: Admin, which: Filter, *, reveal: bool) -> Filter:
     """Resolve --argument and --error. Name the dead letters that could not be searched on stderr."""
     from harness.ops.letters.error_search import ErrorSearch
 
-    which = admin.letters.search_arguments(which)
+    which = admin.letters.search_arguments(which, reveal=reveal)
     if ids := sorted({letter_id for each in which.arguments for letter_id in each.unsearched}):
         click.get_current_context().meta[_UNSEARCHED] = ids
         shown = ", ".join(map(str, ids[:MAX_ERRORS_SHOWN]))

@@ -106,8 +106,9 @@ def test_dead_letters_that_cannot_be_searched_are_named(shell, store):
     ]
     store(message("renamed-other", "old.load", [[], 8]))
 
-    assert find(shell, "shop_id=7") == ([found], unsearched)
-    replay = ("dead-letters", "replay", "--argument", "shop_id=7", "--yes")
+    assert find(shell, "shop_id=7") == ([found], unsearched[:2])  # the arguments of an unknown task are masked
+    assert find(shell, "shop_id=7", "--reveal") == ([found], unsearched)
+    replay = ("dead-letters", "replay", "--argument", "shop_id=7", "--yes", "--reveal")
     assert "could not search 3 dead letters: 2, 3, 4." in shell(*replay, "--dry-run", code=4).stderr
     assert shell.json(*replay, code=4).items() >= {"replayed": 1, "unsearched": unsearched}.items()
 
