@@ -130,7 +130,7 @@ class Controls(Runtime):
             UsageError: An argument is None or empty. A user without a tenant therefore never sees everything.
         """
         from harness.ops.letters.client import DeadLetterClient
-        from harness.ops.letters.client_arguments import read_tenant, read_text
+        from harness.ops.request import read_tenant, read_text
 
         return DeadLetterClient(self, read_text(actor, "actor"), None if tenant is ... else read_tenant(tenant))
 

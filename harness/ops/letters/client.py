@@ -20,8 +20,8 @@ from harness.ops.access.masking import import_task_modules
 from harness.ops.access.scope import Scope
 from harness.ops.errors import NotFound
 from harness.ops.letters.actions import DeadLetterReview
-from harness.ops.letters.client_arguments import Filters, build_filter, read_count, read_flag, read_id, read_text
 from harness.ops.letters.reading import DeadLetterReader
+from harness.ops.request import Filters, build_filter, read_count, read_flag, read_id, read_text
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter, Destination
 from harness.transaction.transaction import suspended
