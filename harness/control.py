@@ -7,12 +7,9 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from uuid import UUID
 
-from celery import Task
-
 from harness.arguments.message import job_key
 from harness.core.errors import UsageError
-from harness.core.job_ids import JobId, normalize_id
-from harness.core.text import safe_repr
+from harness.core.job_ids import JobId
 from harness.runtime import Runtime
 
 if TYPE_CHECKING:
@@ -44,7 +41,7 @@ class Controls(Runtime):
             UsageError: An argument is invalid, or several tasks have used the ID.
             HarnessError: PostgreSQL is unavailable.
         """
-        return self.status_many([job_id], tenant=tenant, task=task).get(_check_id(job_id))
+        return next(iter(self.status_many([job_id], tenant=tenant, task=task).values()), None)
 
     def status_many(self, job_ids: Iterable[JobId], *, tenant: Tenant = None, task: Any = None) -> dict[str, JobStatus]:
         """Read the status of many jobs with one query.
@@ -60,14 +57,15 @@ class Controls(Runtime):
             UsageError: As for `status`.
         """
         from harness.ops.jobs.status import build_ambiguity_error, find_statuses
+        from harness.ops.request import read_job_id, read_task
         from harness.transaction.transaction import suspended
 
         if isinstance(job_ids, str | bytes):
             raise UsageError("status_many() takes a list of job IDs. For one ID, call status().")
-        keys = {job_id: job_key(job_id, b"") for job_id in map(_check_id, job_ids)}
+        keys = {job_id: job_key(job_id, b"") for job_id in map(read_job_id, job_ids)}
         found: dict[str, JobStatus] = {}
         with suspended():
-            statuses = find_statuses(self, keys, tenants=_get_scope(tenant), task=_get_name(task))
+            statuses = find_statuses(self, keys, tenants=_get_scope(tenant), task=read_task(task))
         for status in statuses:
             if found.setdefault(status.job_id, status) is not status:
                 raise build_ambiguity_error(status.job_id, (s.task for s in statuses if s.job_id == status.job_id))
@@ -106,13 +104,13 @@ class Controls(Runtime):
         """
         from harness.ops.jobs.cancel import cancel_job
         from harness.ops.jobs.terminate import terminate_for_application
+        from harness.ops.request import read_job_id, read_task, read_text
         from harness.transaction.transaction import suspended
 
-        if not all(isinstance(text, str) and text.strip() for text in (actor, reason)):
-            raise UsageError(f"actor and reason must be non-empty strings, got {safe_repr((actor, reason))}.")
+        actor, reason = read_text(actor, "actor"), read_text(reason, "reason")
         cancel = terminate_for_application if terminate else cancel_job
         with suspended():
-            return cancel(self, _check_id(job_id), actor, reason, task=_get_name(task), tenants=_get_scope(tenant))
+            return cancel(self, read_job_id(job_id), actor, reason, task=read_task(task), tenants=_get_scope(tenant))
 
     def dead_letters(
         self, *, tenant: str | int | UUID | EllipsisType = ..., actor: str = "application"
@@ -166,28 +164,10 @@ async def _in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwa
     return await asyncio.to_thread(function, *args, **kwargs)
 
 
-def _check_id(job_id: object) -> str:
-    if not isinstance(text := normalize_id(job_id), str):
-        raise UsageError(
-            "A job ID must be a string, such as the .id of what delay() returns, or an integer or a UUID, "
-            f"got {safe_repr(job_id)}."
-        )
-    return str(text)
-
-
 def _get_scope(tenant: object) -> Tenants:
+    from harness.ops.request import read_tenant
     from harness.schema.tables import ALL_TENANTS, Tenants
 
     if tenant is None:
         return ALL_TENANTS
-    if isinstance(tenant, bool) or not isinstance(tenant, str | int | UUID):
-        raise UsageError(f"tenant must be a string, an integer or a UUID, got {safe_repr(tenant)}.")
-    return Tenants(frozenset([str(tenant)]), unowned=False)
-
-
-def _get_name(task: object) -> str | None:
-    if task is None or isinstance(task, str):
-        return task
-    if not isinstance(task, Task):
-        raise UsageError(f"task must be a job or its name, got {safe_repr(task)}.")
-    return str(task.name)
+    return Tenants(frozenset([read_tenant(tenant, may_be_empty=True)]), unowned=False)

@@ -22,18 +22,13 @@ from django.views.decorators.http import require_POST
 from harness.contrib.django.models import DeadLetter
 from harness.contrib.django.project import get_harness
 from harness.core.errors import ConfigError, HarnessError, Refused
-from harness.failures.failure import Reason
 from harness.runtime import Runtime
 
 if TYPE_CHECKING:
     from harness.ops.access.identity import Identity
     from harness.ops.admin import Admin
-    from harness.ops.letters.reading import DeadLetterReader
 
 _PERMISSIONS = ("view", "view_payload", "replay", "discard", "bulk")
-#: The pace of a replay of every match, as in the console: dead letters per second, and the failures that stop it.
-BULK_RATE = 10.0
-BULK_STOP_AFTER = 5
 
 
 @cache
@@ -138,6 +133,7 @@ class DeadLetterAdmin(admin.ModelAdmin):
         from harness.contrib.django.forms import ActionForm
         from harness.db.errors import DatabaseUnavailable
         from harness.ops.access.identity import Permission
+        from harness.store.dead_letter_search import Filter
         from harness.store.dead_letters import Destination
 
         form = ActionForm(request.POST)
@@ -149,9 +145,8 @@ class DeadLetterAdmin(admin.ModelAdmin):
         service.require(Permission(action))
         letters = [service.letters.get(letter_id, payload=False) for letter_id in selected]
         if "confirm" not in request.POST:
-            context = {"form": form, "action": action, "letters": letters}
-            context |= _describe_replay(service.letters, [*selected] if action == "replay" else [])
-            context["is_finished"] = any(letter.row.reason == Reason.swallowed for letter in letters)
+            preview = service.bulk.preview(action, Filter(ids=tuple(selected)))
+            context = {"form": form, "action": action, "letters": letters, "preview": preview}
             return self._render(request, "confirm", f"{action.title()} these dead letters?", **context)
         to = Destination(current_limits=form.cleaned_data["current_limits"])
         stated = {name: form.cleaned_data[name] for name in ("rerun_finished", "no_effect")}
@@ -171,10 +166,10 @@ class DeadLetterAdmin(admin.ModelAdmin):
     def _bulk(self, request: Any, service: Admin) -> Any:
         """Ask for confirmation, then start a bulk operation on every pending dead letter that matches the filter."""
         from harness.contrib.django.forms import BulkForm, FilterForm
-        from harness.failures.reasons import get_bulk_exclusions
         from harness.ops.access.identity import Permission
         from harness.ops.letters.bulk import MAX_BULK
         from harness.ops.letters.bulk_queries import BulkRequest
+        from harness.ops.request import DEFAULT_RATE, DEFAULT_STOP_AFTER
 
         filters = FilterForm(request.GET)
         form = BulkForm(request.POST)
@@ -182,29 +177,25 @@ class DeadLetterAdmin(admin.ModelAdmin):
         if not (filters.is_valid() and form.is_valid()) or request.GET.keys() - filters.fields.keys():
             messages.error(request, "The filter or the form is invalid. Nothing was done.")
             return back
-        action, seen, newest, reason = (form.cleaned_data[name] for name in ("action", "seen", "newest", "reason"))
-        which = filters.to_filter()
-        which = replace(which, newest=newest, without=get_bulk_exclusions(which.reason) if action == "replay" else ())
-        letters = service.narrowed(Permission(action), Permission.bulk).letters
+        given = form.cleaned_data
+        action, seen = given["action"], given["seen"]
+        which = replace(filters.to_filter(), newest=given["newest"])
         if "confirm" not in request.POST or seen is None:
-            ids = [letter_id for letter_id, _ in letters.select_pending(which, MAX_BULK)]
-            context = {
-                "action": action,
-                "seen": len(ids),
-                "newest": max(ids, default=0),
-                "errors": letters.distinct_errors(ids),
-                "is_finished": which.reason is Reason.swallowed,
-            }
-            context |= _describe_replay(letters, ids if action == "replay" else [])
-            return self._render(request, "bulk", f"{action.title()} all that match?", **context)
-        wanted = BulkRequest(action, reason or None)
+            preview = service.narrowed(Permission(action), Permission.bulk).bulk.preview(action, which)
+            return self._render(request, "bulk", f"{action.title()} all that match?", action=action, preview=preview)
+        wanted = BulkRequest(action, given["reason"] or None)
         if action == "replay":
             wanted = replace(
-                wanted, rate=BULK_RATE, stop_after=BULK_STOP_AFTER, current_limits=form.cleaned_data["current_limits"]
+                wanted, rate=DEFAULT_RATE, stop_after=DEFAULT_STOP_AFTER, current_limits=given["current_limits"]
             )
         try:
             service.bulk.start(
-                wanted, which, expect=seen, limit=MAX_BULK, rerun_finished=form.cleaned_data["rerun_finished"]
+                wanted,
+                which,
+                expect=seen,
+                limit=MAX_BULK,
+                seen_stamp=given["stamp"],
+                rerun_finished=given["rerun_finished"],
             )
         except Refused as error:
             messages.error(request, str(error))
@@ -220,15 +211,6 @@ class DeadLetterAdmin(admin.ModelAdmin):
         actions = [action for action in ("replay", "discard") if identity.may(Permission(action))]
         context |= self.admin_site.each_context(request) | {"title": title, "opts": self.opts, "actions": actions}
         return TemplateResponse(request, f"admin/harness/{template}.html", context, status=status)
-
-
-def _describe_replay(letters: DeadLetterReader, ids: list[int]) -> dict[str, Any]:
-    """Return what the confirmation of a replay says about these dead letters."""
-    return {
-        "warning": letters.get_replay_warning(ids),
-        "queues": letters.find_queues(ids),
-        "reasons": letters.list_reasons(ids),
-    }
 
 
 admin.site.register(DeadLetter, DeadLetterAdmin)

@@ -6,10 +6,9 @@ from django import forms
 
 from harness.failures.failure import Reason
 from harness.ops.letters.bulk import MAX_BULK
+from harness.ops.request import LARGEST, InvalidRequest, Selection, read_selection
 from harness.outcomes.state import DEAD_LETTER_STATUSES
 from harness.store.dead_letter_search import Filter
-
-MAX_ID = 2**63 - 1
 
 
 class FilterForm(forms.Form):
@@ -24,7 +23,7 @@ class FilterForm(forms.Form):
     task = forms.CharField(required=False)
     tenant = forms.CharField(required=False)
     job_id = forms.CharField(required=False, label="Job ID")
-    before = forms.IntegerField(required=False, min_value=1, max_value=MAX_ID, widget=forms.HiddenInput)
+    before = forms.IntegerField(required=False, min_value=1, max_value=LARGEST, widget=forms.HiddenInput)
 
     def to_filter(self) -> Filter:
         return Filter(**{name: value for name, value in self.cleaned_data.items() if value and name != "before"})
@@ -38,10 +37,11 @@ class SelectionField(forms.Field):
 
     widget = forms.MultipleHiddenInput
 
-    def to_python(self, value: Any) -> dict[int, int]:
-        number = forms.IntegerField(min_value=0, max_value=MAX_ID).clean
-        items = (item.partition(":") for several in value or () for item in several.split())
-        return {number(key): number(seen) for key, _, seen in items}
+    def to_python(self, value: Any) -> Selection:
+        try:
+            return read_selection(value or ())
+        except InvalidRequest as error:
+            raise forms.ValidationError(str(error)) from None
 
 
 class ActionForm(forms.Form):
@@ -56,11 +56,12 @@ class ActionForm(forms.Form):
 
 
 class BulkForm(forms.Form):
-    """A replay or discard of every match. The confirmation adds the number `seen`, and the `newest` ID among them."""
+    """A replay or discard of every match. The confirmation adds the fields of its `Preview`."""
 
     action = forms.ChoiceField(choices=[("replay", "Replay"), ("discard", "Discard")])
     seen = forms.IntegerField(required=False, min_value=1, max_value=MAX_BULK)
-    newest = forms.IntegerField(required=False, min_value=1, max_value=MAX_ID)
+    newest = forms.IntegerField(required=False, min_value=1, max_value=LARGEST)
+    stamp = forms.CharField(required=False)
     reason = forms.CharField(required=False)
     rerun_finished = forms.BooleanField(required=False)
     current_limits = forms.BooleanField(required=False)

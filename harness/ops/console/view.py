@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from importlib import import_module
@@ -26,6 +26,7 @@ from harness.ops.console.format import TimeFormatter, build_url
 from harness.ops.console.summaries import describe_bulk
 from harness.ops.jobs.unfinished import UnfinishedTasks
 from harness.ops.letters.causes import CauseReader
+from harness.ops.request import Choice, Selection, parse_number, read_choice
 
 #: Query parameters that links do not preserve.
 TRANSIENT_PARAMETERS = ("do", "told", "started")
@@ -109,7 +110,7 @@ class View:
     can_sign_out: bool = False
     notice: Notice | None = None
     given: Mapping[str, str] = field(default_factory=dict)
-    chosen: Sequence[int] = ()
+    chosen: Selection = field(default_factory=dict)
     is_refresh: bool = False
     causes: CauseReader = field(init=False)
     unfinished: UnfinishedTasks = field(init=False)
@@ -167,8 +168,11 @@ class View:
 
     def number(self, name: str) -> int | None:
         """Return a numeric query parameter, or None."""
-        text = self.query.get(name, "")
-        return int(text) if text.isascii() and text.isdecimal() and len(text) < 19 else None
+        return parse_number(self.query.get(name, ""))
+
+    def choice(self, name: str, choices: Iterable[Choice]) -> Choice | None:
+        """Return the choice that a query parameter names, or None if it is empty. Raises InvalidRequest."""
+        return read_choice(text, name, choices) if (text := self.query.get(name)) else None
 
     def name_arguments(self, task: str, payload: Any) -> Any:
         """Return a task's arguments for display, with the names of its parameters."""

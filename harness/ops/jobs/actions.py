@@ -21,6 +21,7 @@ from harness.ops.jobs.cancel import cancel_job, cancel_unless_started, cancel_wa
 from harness.ops.jobs.rescheduling import Rescheduled, reschedule
 from harness.ops.jobs.running import RunningJobs
 from harness.ops.jobs.terminate import terminate_job, terminate_task
+from harness.ops.request import Selection
 from harness.outcomes.outcome import Dead
 from harness.outcomes.status import Cancellation
 from harness.runtime import is_job
@@ -97,6 +98,22 @@ class JobSteering(Collaborator):
                 return self.store.waiting.find(session, self.service, which, limit=size, after=after)
 
             return [row["cursor"][1] for row in scope.scan(session, fetch, scope.visible_jobs, limit)]
+
+    def find_changed(self, selection: Selection) -> set[int]:
+        """Return the IDs of the selected rows whose jobs have used another attempt since they were shown."""
+        rows = self._read_rows(JobFilter(row_ids=tuple(selection))) if selection else []
+        return {row["cursor"][1] for row in rows if selection[row["cursor"][1]] not in (None, row["attempts"])}
+
+    def check_unchanged(self, job_id: str, task: str | None, seen: int) -> None:
+        """Raise Refused if a waiting job has used another attempt since it was shown with `seen` failed ones."""
+        if any(row["attempts"] != seen for row in self._read_rows(JobFilter(job_ids=(job_id,), task=task))):
+            raise Refused("It has run again since it was shown. Look at its latest attempt, and then repeat this.")
+
+    def _read_rows(self, which: JobFilter) -> list[dict[str, Any]]:
+        scope = self.scope.narrowed(Permission.view, Permission.steer)
+        with scope.begin() as session:
+            rows = self.store.waiting.find(session, self.service, replace(which, tenants=scope.tenants), limit=None)
+            return scope.visible_jobs(session, rows)
 
     def select_confirmed(self, which: JobFilter, expect: int, limit: int) -> list[int]:
         """Like `select`, for a bulk action on `expect` jobs. Fewer may match, as waiting jobs keep starting.

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from harness.arguments.message import job_key
 from harness.brokers.capture import Captured
 from harness.brokers.messages import CANCELLED, BrokerMessage, build_delivery, decode_payload
-from harness.core.errors import JobBusy, NotWaiting, ReasonMissing, Refused
+from harness.core.errors import JobBusy, NotWaiting, Refused
 from harness.core.quoting import escape, quote_positional
 from harness.core.text import bounded
 from harness.db.database import Database
@@ -30,6 +30,7 @@ from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
 from harness.jobs.send.caller import run_steps
 from harness.jobs.send.sending import insert_into_outbox
+from harness.maintenance.replay import check_reason
 from harness.observe.reports import build_event, report
 from harness.ops.jobs.status import (
     build_ambiguity_error,
@@ -94,9 +95,8 @@ def cancel_job(
         JobBusy: The job's commit has been in progress for `harness_fence_wait` seconds.
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    if not reason.strip():
-        raise ReasonMissing("A reason is required to cancel a job.")
-    canceller = _Canceller(harness, job_key(job_id, b""), bounded(actor, 255), bounded(reason.strip(), 1000), then)
+    reason = check_reason(reason)
+    canceller = _Canceller(harness, job_key(job_id, b""), bounded(actor, 255), bounded(reason, 1000), then)
     found = canceller.locate(tenants, task) or (_Found(reported) if reported else None)
     checks = 0
     while found is not None and not found.status.is_finished:
@@ -147,8 +147,7 @@ def cancel_waiting(
         Refused: The reason is empty, or the job is not waiting or has callbacks.
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    if not reason.strip():
-        raise ReasonMissing("A reason is required to cancel a job.")
+    reason = check_reason(reason)
     with harness.database.begin("cancel") as session:
         store = harness.store
         service = harness.settings.service
@@ -166,8 +165,8 @@ def cancel_waiting(
             f"Job {escape(job_id)} has callbacks or is part of a chord, which only a worker can notify. Run "
             f"`celery -A yourapp control revoke {name}`, then celery -A yourapp harness inbox now {name}"
         )
-    dead = [_cancel_row(harness, row, actor, reason.strip()) for row in rows[:-1]]
-    dead.append(_cancel_row(harness, rows[-1], actor, reason.strip(), then))
+    dead = [_cancel_row(harness, row, actor, reason) for row in rows[:-1]]
+    dead.append(_cancel_row(harness, rows[-1], actor, reason, then))
     if not is_shared:  # the result backend has one entry per ID
         for row in rows:
             _mark_revoked(harness, Key(job_id, row.consumer), actor)

@@ -15,11 +15,12 @@ from typing import Any
 from celery.schedules import crontab
 from sqlalchemy.orm import Session
 
-from harness.core.errors import ReasonMissing, Refused, TablesUnusable
+from harness.core.errors import Refused, TablesUnusable
 from harness.core.ids import uuid7
 from harness.core.lists import read_strings
 from harness.core.task_names import ALERT, SEAL
 from harness.jobs.send.enqueue import enqueue
+from harness.maintenance.replay import check_reason
 from harness.ops.alerts.missed import WatchedEntries
 from harness.ops.jobs.cancel import cancel_waiting
 from harness.ops.jobs.rescheduling import reschedule
@@ -81,8 +82,7 @@ def pause(
         Refused: The reason is empty, the job is unknown, or `until` is in the past.
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    if not reason.strip():
-        raise ReasonMissing("A reason is required to pause.")
+    reason = check_reason(reason)
     if rate is not None and (what is not What.job or not 0 < rate < 1e6):
         raise Refused("rate applies only to jobs, and must be between 0 and 1,000,000 per second.")
     if not name or len(name) > MAX_NAME_LENGTH:
@@ -99,14 +99,14 @@ def pause(
         if len(others) >= MAX_PAUSES:
             raise Refused(f"At most {MAX_PAUSES} pauses can be active. Pause the job or the queue instead.")
         created = harness.store.pauses.put(
-            session, service, what, name, reason=reason.strip(), actor=actor, until=until, rate=rate
+            session, service, what, name, reason=reason, actor=actor, until=until, rate=rate
         )
         if created.until is not None and created.until <= created.since:
             raise Refused(
                 f"A pause must end in the future, got {created.until:%Y-%m-%d %H:%M %Z}. Nothing was changed."
             )
         facts = {"until": created.until and created.until.isoformat(), "rate": rate}
-        _audit_pause(harness, session, Action.paused, created, actor, reason.strip(), facts)
+        _audit_pause(harness, session, Action.paused, created, actor, reason, facts)
         then(session, created)
     return created
 

@@ -95,6 +95,7 @@ class DeadLetterReview(Collaborator):
         ids: Sequence[int],
         reason: str | None = None,
         *,
+        seen: Mapping[int, int | None] = {},
         progress: Progress | None = None,
         to: Destination | None = None,
         rerun_finished: bool = False,
@@ -123,6 +124,7 @@ class DeadLetterReview(Collaborator):
                 *where,
                 note,
                 reason,
+                seen=seen,
                 to=to,
                 rerun_finished=rerun_finished,
                 no_effect=no_effect,
@@ -143,6 +145,7 @@ class DeadLetterReview(Collaborator):
         ids: Sequence[int],
         reason: str,
         *,
+        seen: Mapping[int, int | None] = {},
         progress: Progress | None = None,
         in_batches: bool = False,
         dry_run: bool = False,
@@ -151,7 +154,7 @@ class DeadLetterReview(Collaborator):
         ids = read_ids(ids, "ids")
         self._authorize(ids, Permission.discard)
         where = (self.scope.database, self.store, self.service, ids, self.actor, self.harness.events)
-        return discard_many(*where, reason, progress, in_batches=in_batches, dry_run=dry_run)
+        return discard_many(*where, reason, progress, seen=seen, in_batches=in_batches, dry_run=dry_run)
 
     def _authorize(self, ids: Sequence[int], *permissions: Permission) -> None:
         self.scope.require(Permission.view)

@@ -2,23 +2,80 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from hashlib import sha256
+
 from sqlalchemy.orm import Session
 
-from harness.failures.reasons import CHECK_BEFORE_REPLAY
+from harness.core.errors import DeadLetterChanged
+from harness.failures.reasons import CHECK_BEFORE_REPLAY, get_bulk_exclusions
 from harness.maintenance.replay import check_no_effect
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.letters import bulk
 from harness.ops.letters.bulk_queries import BulkAct, BulkQueries, BulkRequest
+from harness.ops.letters.queues import ReplayQueues
 from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.letters.retry_reading import RetryReader
+from harness.ops.records import ErrorGroup
 from harness.store.audit import Action
 from harness.store.dead_letter_search import Filter
 
 
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """What a confirmation says about the dead letters that an action would change.
+
+    Its form sends `fields` back, so that the action applies only to these. Only a replay has the last three.
+    """
+
+    ids: list[int]
+    fields: dict[str, int | str]
+    errors: list[ErrorGroup]
+    warning: str
+    queues: ReplayQueues
+    reasons: set[str]
+
+    @property
+    def count(self) -> int:
+        return len(self.ids)
+
+
+def stamp(letters: Iterable[tuple[int, int]]) -> str:
+    """Return a checksum of (ID, replay count) pairs, for a confirmation that cannot carry them all."""
+    return sha256(repr(sorted(letters)).encode()).hexdigest()[:16]
+
+
+def check_stamp(letters: Iterable[tuple[int, int]], seen: str | None) -> None:
+    """Raise DeadLetterChanged unless these are the dead letters whose `stamp` an operator has confirmed, if any."""
+    if seen and stamp(letters) != seen:
+        raise DeadLetterChanged("A dead letter has failed again or was closed since it was shown. Look at them again.")
+
+
+def _limit_selection(action: str, which: Filter) -> Filter:
+    """Leave out of a replay what may take effect twice, unless the operator has named it by its ID or reason."""
+    return which if which.ids or action != "replay" else replace(which, without=get_bulk_exclusions(which.reason))
+
+
 class BulkOperations(Collaborator):
     """Manage bulk replays and discards, which the watch process carries out."""
+
+    def preview(self, action: str, which: Filter) -> Preview:
+        """Describe the pending dead letters that a `replay` or `discard` would change."""
+        reader = DeadLetterReader(self.scope)
+        found = reader.select_pending(_limit_selection(action, which), bulk.MAX_BULK)
+        ids = [letter_id for letter_id, _ in found]
+        replayed = ids if action == "replay" else []
+        return Preview(
+            ids,
+            {"seen": len(ids), "newest": max(ids, default=0), "stamp": stamp(found)},
+            reader.distinct_errors(ids) if action else [],
+            reader.get_replay_warning(replayed),
+            reader.find_queues(replayed),
+            reader.list_reasons(replayed),
+        )
 
     @requiring_audit()
     def start(
@@ -28,6 +85,7 @@ class BulkOperations(Collaborator):
         *,
         expect: int,
         limit: int | None = None,
+        seen_stamp: str | None = None,
         then: Then = noop,
         rerun_finished: bool = False,
         no_effect: bool = False,
@@ -36,16 +94,20 @@ class BulkOperations(Collaborator):
 
         Exactly `expect` pending dead letters must match, unless `limit` explicitly asks for the oldest few. A replay
         of swallowed errors needs `rerun_finished`, and one of jobs that may have taken effect `no_effect`.
+        `seen_stamp` is the `stamp` of those that the operator has confirmed.
         """
         scope = self.scope.narrowed(Permission(wanted.action), Permission.bulk)
+        which = _limit_selection(wanted.action, which)
         found = DeadLetterReader(scope).select_pending(which, min(expect + 1, limit or expect + 1))
+        seen = min(expect, limit or expect)
+        if len(found) == seen:  # `confirm` explains any other number
+            check_stamp(found, seen_stamp)
         if wanted.action == "replay":
             reader, ids = DeadLetterReader(scope), [letter_id for letter_id, _ in found]
             if not rerun_finished:
                 reader.reject_finished(ids)
             if reader.list_reasons(ids).intersection(CHECK_BEFORE_REPLAY):
                 check_no_effect("Some of these jobs", no_effect, wanted.reason)
-        seen = min(expect, limit or expect)
         return bulk.confirm(
             self.scope.database, self.store, self.service, self.actor, wanted, found, seen=seen, then=then
         )

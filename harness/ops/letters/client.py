@@ -9,10 +9,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields
 from datetime import datetime
-from typing import Any, Literal, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 from weakref import WeakSet
 
-from harness.core.errors import NoSuchDeadLetter
+from harness.arguments.message import job_key
+from harness.core.errors import NoSuchDeadLetter, UsageError
+from harness.core.job_ids import JobId
+from harness.failures.failure import Reason
 from harness.jobs.masking import Masker
 from harness.maintenance.replay import Result
 from harness.ops.access.identity import HIGHEST, Identity, Permission
@@ -21,8 +24,19 @@ from harness.ops.access.scope import Scope
 from harness.ops.errors import NotFound
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.reading import DeadLetterReader
-from harness.ops.request import Filters, build_filter, read_count, read_flag, read_id, read_text
+from harness.ops.request import (
+    read_choice,
+    read_count,
+    read_flag,
+    read_job_id,
+    read_letter_id,
+    read_status,
+    read_task,
+    read_text,
+    read_time,
+)
 from harness.runtime import Runtime
+from harness.store.dead_letter_search import Filter
 from harness.store.dead_letters import DeadLetter, Destination
 from harness.transaction.transaction import suspended
 
@@ -30,6 +44,18 @@ log = logging.getLogger("harness")
 
 #: The harnesses whose task modules this process has imported.
 _imported: WeakSet[Runtime] = WeakSet()
+
+
+class Filters(TypedDict, total=False):
+    """The keywords that select dead letters."""
+
+    status: Literal["pending_review", "replayed", "discarded", "all"] | None
+    unresolved: bool | None
+    task: Any
+    job_id: JobId | None
+    reason: str | None
+    since: datetime | None
+    until: datetime | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +113,7 @@ class DeadLetterClient:
         Returns:
             Those that match every filter.
         """
-        which = build_filter(filters, self._tenant)
+        which = _build_filter(filters, self._tenant)
         page = {"limit": read_count(limit, "limit"), "offset": read_count(offset, "offset")}
         with self._open() as scope:
             self._load_type_hints()
@@ -105,7 +131,7 @@ class DeadLetterClient:
         Returns:
             The exact number of matches.
         """
-        which = build_filter(filters, self._tenant)
+        which = _build_filter(filters, self._tenant)
         with self._open() as scope, scope.begin() as session:
             return scope.store.dead_letters.search.count(session, scope.service, which)
 
@@ -120,7 +146,7 @@ class DeadLetterClient:
         """
         with suppress(NoSuchDeadLetter), self._open() as scope:
             self._load_type_hints()
-            number = read_id(letter_id)
+            number = read_letter_id(letter_id)
             with scope.begin() as session:
                 _, letter = scope.load(session, number, Permission.view_payload)
                 scope.audit_read(session, letter)
@@ -160,7 +186,7 @@ class DeadLetterClient:
         is_confirmed = read_flag(rerun_finished, "rerun_finished")
         is_stated = read_flag(no_effect, "no_effect")
         with self._open() as scope:
-            number = read_id(letter_id)
+            number = read_letter_id(letter_id)
             queues = DeadLetterReader(scope).find_queues([number], queue)  # a replay closes a tracked task's letter
             result = DeadLetterReview(scope).replay(
                 number, note, to=to, rerun_finished=is_confirmed, no_effect=is_stated
@@ -184,7 +210,7 @@ class DeadLetterClient:
         """
         note = read_text(reason, "reason", may_be_empty=True)
         with self._open() as scope:
-            number = read_id(letter_id)
+            number = read_letter_id(letter_id)
             with scope.begin():
                 pass  # this replaces a connection that was dropped without notice, which the action must not do itself
             result = DeadLetterReview(scope).discard(number, note)
@@ -258,3 +284,21 @@ class DeadLetterClient:
         }
         copied = {each.name: getattr(letter, each.name) for each in fields(DeadLetterInfo) if each.name not in derived}
         return DeadLetterInfo(**copied | derived)
+
+
+def _build_filter(filters: Filters, tenant: str | None) -> Filter:
+    """Return the selection that these keywords make among a tenant's dead letters, or among all for None."""
+    if unknown := sorted(filters.keys() - Filters.__optional_keys__):
+        raise UsageError(f"{unknown[0]}= is not a filter. Use {', '.join(sorted(Filters.__optional_keys__))}.")
+    given = {name: value for name, value in filters.items() if value is not None}
+    unresolved = read_flag(given.get("unresolved", False), "unresolved")
+    return Filter(
+        tenant=tenant,
+        status=read_status(given.get("status", "all" if unresolved else "pending_review")),
+        unresolved=unresolved,
+        task=read_task(given.get("task")),
+        job_id=job_key(read_job_id(given["job_id"]), b"") if "job_id" in given else None,
+        reason=read_choice(given["reason"], "reason", Reason) if "reason" in given else None,
+        since=read_time(given.get("since"), "since"),
+        until=read_time(given.get("until"), "until"),
+    )

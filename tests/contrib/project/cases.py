@@ -249,7 +249,9 @@ def test_admin_lists_job_ids_and_selects_all(letter, harness_jobs, admin_client,
     assert b"all that match" not in staff("view", "discard").get(LIST).content
     assert staff("view", "replay").post(f"{LIST}bulk/", {"action": "replay"}).status_code == 403
     asked = admin_client.post(f"{LIST}bulk/?tenant=acme", {"action": "discard"}).context
-    confirmed = {"action": "discard", "confirm": "1", "reason": "x", "seen": asked["seen"], "newest": asked["newest"]}
+    confirmed = {"action": "discard", "confirm": "1", "reason": "x", **asked["preview"].fields}
+    outdated = admin_client.post(f"{LIST}bulk/?tenant=acme", confirmed | {"stamp": "0"}, follow=True)
+    assert b"since it was shown" in outdated.content
     for query in ("tenat=acme", "tenant=acme"):
         admin_client.post(f"{LIST}bulk/?{query}", confirmed)
     assert sql("SELECT letter_id FROM core.bulk_dead_letters") == [(letter.id,)]

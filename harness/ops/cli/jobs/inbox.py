@@ -1,7 +1,6 @@
 """The `inbox` and `reorder` commands."""
 
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -18,13 +17,14 @@ from harness.ops.cli.terminal import (
     Age,
     actor_option,
     choice,
+    confirm,
     current_admin,
     current_harness,
     fail,
     format_time,
     json_option,
+    options,
     pluralize,
-    rerun_command,
     until_options,
     write_entries,
     write_json,
@@ -53,7 +53,8 @@ _DUE = {
     Wait.pause: "paused",
 }
 task_option = click.option("--task", help="Only this task's job. Required if several tenants use the ID.")
-_FILTERS = (
+#: The options that `_build_filter` reads.
+filter_options = options(
     click.option("--state", type=choice(STATES), help="Filter by state."),
     click.option(
         "--waits-for", type=choice(Wait), metavar="WHAT", help=f"Filter by what they wait for: {', '.join(Wait)}."
@@ -64,13 +65,6 @@ _FILTERS = (
     click.option("--key", "ordering_key", help="Filter by ordering key."),
     click.option("--lease", metavar="NAME", help="Filter by the lock or limit that they wait for."),
 )
-
-
-def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that `_build_filter` reads."""
-    for option in reversed(_FILTERS):
-        command = option(command)
-    return command
 
 
 def _build_filter(given: dict[str, Any]) -> JobFilter:
@@ -250,10 +244,7 @@ def _cancel_matching(
     if expect is not None and len(row_ids) > expect:
         fail(f"--expect {expect}, but {what} matched. Nothing was done.")
     if row_ids and expect is None and not is_confirmed:
-        if not sys.stdin.isatty():
-            fail(f"This would cancel {what}. Nothing was done. To confirm: {rerun_command('--expect', len(row_ids))}")
-        if not click.confirm(f"Cancel {what}?", err=True):
-            fail("Nothing was done.")
+        confirm("cancel", what, len(row_ids))
     cancelled = []
     for start in range(0, len(row_ids), MAX_CANCELLED):
         cancelled += steering.cancel_rows(row_ids[start : start + MAX_CANCELLED], note)

@@ -37,17 +37,8 @@ from harness.ops.jobs.runs import (
     RunRecord,
     explain_unrecorded,
 )
+from harness.ops.request import read_pair
 from harness.worker.reporting.runs import RunOutcome
-
-
-def _parse_arguments(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -> tuple[Term, ...]:
-    terms = []
-    for each in given:
-        name, equals, text = each.partition("=")
-        if not (name and equals):
-            raise click.BadParameter(f"{each!r} is not a name=value pair. Write it like account_id=7.")
-        terms.append(Term.parse(name, text))
-    return tuple(terms)
 
 
 def _join_words(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -> str | None:
@@ -71,7 +62,7 @@ def _join_words(ctx: click.Context, param: click.Parameter, given: tuple[str, ..
     "arguments",
     metavar="NAME=VALUE",
     multiple=True,
-    callback=_parse_arguments,
+    type=lambda text: Term.parse(*read_pair(text, "=")),
     help="Filter by argument: account_id=7. Repeatable.",
 )
 @click.option("--newer", type=Age(), help="Maximum age: 2h, 7d, 1d12h.")

@@ -6,9 +6,7 @@ Whatever needs the database is imported where it is used, so that `--help` does 
 from __future__ import annotations
 
 import difflib
-import math
 import re
-import sys
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import replace
@@ -34,6 +32,7 @@ from harness.ops.cli.terminal import (
     Age,
     actor_option,
     choice,
+    confirm,
     current_admin,
     current_harness,
     fail,
@@ -50,6 +49,7 @@ from harness.ops.cli.terminal import (
     write_line,
 )
 from harness.ops.cli.unmatched import check_unmatched, report_unmatched
+from harness.ops.request import DEFAULT_RATE, read_pair, read_rate, read_status, read_text
 from harness.outcomes.state import DEAD_LETTER_STATUSES
 
 if TYPE_CHECKING:
@@ -61,8 +61,6 @@ if TYPE_CHECKING:
     from harness.store.dead_letters import DeadLetter
 
 MAX_ERRORS_SHOWN = 20
-#: Dead letters per second for --stop-after, as in the console.
-DEFAULT_RATE = 10.0
 #: The context key of the values of --argument, as they were typed.
 _TYPED_ARGUMENTS = "harness.searched_arguments"
 #: The context key of the IDs of the dead letters that --argument could not search.
@@ -104,28 +102,10 @@ reason_option = click.option(
 )
 
 
-class SearchedArgument(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
-    """An argument filter such as `account_id=7`. The value is JSON or plain text."""
-
-    name = "name=value"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Argument:
-        from harness.store.dead_letter_search import Argument
-
-        if isinstance(value, Argument):
-            return value
-        name, equals, text = str(value).partition("=")
-        if not (name and equals):
-            self.fail(f"{value!r} is not a name=value pair. Write it like account_id=7.", param, ctx)
-        click.get_current_context().meta.setdefault(_TYPED_ARGUMENTS, []).append(value)
-        return current_harness().argument(name, text)
-
-
-def _check_error(ctx: click.Context, param: click.Parameter, words: str | None) -> str | None:
-    """Reject an empty search, such as an unset shell variable, which would select every dead letter."""
-    if words is not None and not words.strip():
-        raise click.BadParameter("must not be empty.")
-    return words
+def _read_argument(text: str) -> Argument:
+    name, value = read_pair(text, "=")
+    click.get_current_context().meta.setdefault(_TYPED_ARGUMENTS, []).append(text)
+    return current_harness().argument(name, value)
 
 
 #: Each option is a field of `Filter`.
@@ -140,11 +120,18 @@ filter_options = options(
     click.option("--job-id", help="Filter by job ID."),
     click.option("--fingerprint", help="Filter by error fingerprint."),
     click.option("--tenant", help="Filter by tenant."),
-    click.option("--error", callback=_check_error, help="Filter by a part of the error, ignoring case: 'HTTP 503'."),
+    # An empty search, such as an unset shell variable, would select every dead letter.
+    click.option(
+        "--error",
+        type=partial(read_text, name="--error"),
+        metavar="TEXT",
+        help="Filter by a part of the error, ignoring case: 'HTTP 503'.",
+    ),
     click.option(
         "--argument",
         "arguments",
-        type=SearchedArgument(),
+        type=_read_argument,
+        metavar="NAME=VALUE",
         multiple=True,
         callback=lambda ctx, param, found: found or None,
         help="Filter by argument: account_id=7. Repeatable.",
@@ -335,7 +322,7 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 @click.option("--to-queue", help="Redirect them to this queue. This also moves a replayed job that still waits.")
 @click.option("--current-limits", is_flag=True, help="Clear their stored time limits, so that the workers' own apply.")
 @click.option(
-    "--rate", type=click.FloatRange(0, 10_000, min_open=True), metavar="N", help="Replay at most N per second."
+    "--rate", type=lambda text: read_rate(float(text), "--rate"), metavar="N", help="Replay at most N per second."
 )
 @click.option(
     "--stop-after", type=click.IntRange(1, 2**31 - 1), metavar="N", help="Stop when N jobs have failed again."
@@ -368,8 +355,6 @@ def replay(
     from harness.ops.letters.actions import DeadLetterReview
     from harness.ops.letters.bulk_queries import BulkRequest
 
-    if rate is not None and math.isnan(rate):
-        raise click.UsageError("--rate must be a number.")
     if rate or stop_after:
         if to_task or to_queue:
             raise click.UsageError("--rate and --stop-after cannot be combined with --to-task or --to-queue.")
@@ -423,6 +408,7 @@ def _bulk(
     **given: Any,
 ) -> None:
     from harness.ops.cli.letters.paced_replay import replay_paced, show_progress
+    from harness.store.dead_letter_search import Filter
 
     admin = current_admin(actor)
     ctx = click.get_current_context()
@@ -447,10 +433,16 @@ def _bulk(
         ctx.exit(NO_MATCH)
     if verb == "replay" and not rerun_finished:
         admin.letters.reject_finished(found)
-    _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes or dry_run)
+    what = pluralize(len(found), "dead letter")
+    if expect not in (None, len(found)):
+        fail(f"--expect {expect}, but {what} matched. Nothing was done.")
+    seen = {}
+    if expect is None and not ((named and not conflicts) or yes or dry_run):
+        seen = dict(admin.letters.select_pending(Filter(ids=tuple(found)), len(found)))  # the prompt may wait for long
+        confirm(verb, what, len(found))
     success = PARTIAL if _describe_unsearched() else OK
     if paced is not None and not dry_run:
-        code = replay_paced(admin, found, paced, as_json, rerun_finished=rerun_finished, no_effect=no_effect)
+        code = replay_paced(admin, found, seen, paced, as_json, rerun_finished=rerun_finished, no_effect=no_effect)
         ctx.exit(code or success)
     done: list[tuple[int, Result | Exception]] = []
 
@@ -459,7 +451,7 @@ def _bulk(
         if len(found) > 1:
             show_progress(len(done), len(found))
 
-    counts = action(admin.review, found, reason=note, progress=progress, dry_run=dry_run)
+    counts = action(admin.review, found, reason=note, seen=seen, progress=progress, dry_run=dry_run)
     if dry_run:
         _write_dry_run(verb, done, as_json)
     elif as_json:
@@ -492,8 +484,8 @@ def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
     """Build a filter. The status defaults to pending, or to any if `ids` are given."""
     from harness.store.dead_letter_search import Filter
 
-    status = given["status"] or ("all" if ids else "pending_review")
-    chosen = {"status": None if status == "all" else status, "arguments": given["arguments"] or ()}
+    status = read_status(given["status"] or ("all" if ids else "pending_review"))
+    chosen = {"status": status, "arguments": given["arguments"] or ()}
     return Filter(ids=ids, **given | chosen)
 
 
@@ -553,19 +545,6 @@ def _conflicts(admin: Admin, ids: list[int]) -> int:
     from harness.store.dead_letter_search import Filter
 
     return len(admin.letters.matching_ids(Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)))
-
-
-def _confirm(verb: str, count: int, expect: int | None, *, confirmed: bool) -> None:
-    """Exit unless the user has confirmed the number of matches."""
-    what = pluralize(count, "dead letter")
-    if expect is not None and expect != count:
-        fail(f"--expect {expect}, but {what} matched. Nothing was done.")
-    if confirmed or expect is not None:
-        return
-    if not sys.stdin.isatty():
-        fail(f"This would {verb} {what}. Nothing was done. To confirm: {rerun_command('--expect', count)}")
-    if not click.confirm(f"{verb.capitalize()} {what}?", err=True):
-        fail("Nothing was done.")
 
 
 #: The summary line for each result.

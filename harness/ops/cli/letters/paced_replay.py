@@ -9,6 +9,7 @@ import click
 from harness.ops.admin import Admin
 from harness.ops.cli.terminal import OK, PARTIAL, one_line, pluralize, write_json, write_line
 from harness.ops.letters.bulk import Ended
+from harness.ops.letters.bulk_operations import stamp
 from harness.ops.letters.bulk_queries import ActState, BulkAct, BulkRequest
 from harness.store.dead_letter_search import Filter
 
@@ -29,11 +30,23 @@ def _clear_progress() -> None:
 
 
 def replay_paced(
-    admin: Admin, ids: list[int], wanted: BulkRequest, as_json: bool, *, rerun_finished: bool, no_effect: bool
+    admin: Admin,
+    ids: list[int],
+    seen: dict[int, int],
+    wanted: BulkRequest,
+    as_json: bool,
+    *,
+    rerun_finished: bool,
+    no_effect: bool,
 ) -> int:
     """Replay as a bulk operation until it is done or stopped, report it, and return the exit code."""
     act_id = admin.bulk.start(
-        wanted, Filter(ids=tuple(ids)), expect=len(ids), rerun_finished=rerun_finished, no_effect=no_effect
+        wanted,
+        Filter(ids=tuple(ids)),
+        expect=len(ids),
+        seen_stamp=stamp(seen.items()) if seen else None,
+        rerun_finished=rerun_finished,
+        no_effect=no_effect,
     )
     reported = ""
     try:

@@ -26,7 +26,7 @@ from sqlalchemy.orm import Session
 from harness.arguments.message import Message, jsonable
 from harness.arguments.numbers import parse_json
 from harness.core.durations import parse_time
-from harness.core.errors import HarnessError, Refused
+from harness.core.errors import Refused
 from harness.failures.failure import Reason
 from harness.failures.reasons import STALL_WARNING
 from harness.maintenance.replay import Result
@@ -44,17 +44,12 @@ from harness.ops.letters.cause_queries import Cause
 from harness.ops.letters.causes import CauseReader
 from harness.ops.letters.edit import Form
 from harness.ops.records import Details, JobLife, Page, to_public_entry
+from harness.ops.request import InvalidRequest, read_pair, read_status, read_text
 from harness.outcomes.state import Wait
 from harness.schema.tables import PageCursor
 from harness.store.dead_letter_search import Filter
 from harness.store.monitoring.heartbeats import Heartbeat
 from harness.store.waiting import JobFilter, select_kinds
-
-
-def _storable(value: str) -> str:
-    if "\0" in value or any("\ud800" <= character <= "\udfff" for character in value):
-        raise ValueError("must not contain NUL or an unpaired surrogate")
-    return value
 
 
 def _utc(value: datetime) -> datetime:
@@ -70,7 +65,7 @@ def _parse_time(value: Any) -> Any:
 
 When = Annotated[AwareDatetime, BeforeValidator(_parse_time), AfterValidator(_utc)]
 ANY_CASE = BeforeValidator(lambda value: value.lower() if isinstance(value, str) else value)
-Text = Annotated[str, AfterValidator(_storable), Field(max_length=1000)]
+Text = Annotated[str, AfterValidator(partial(read_text, name="It", may_be_empty=True)), Field(max_length=1000)]
 Id = Annotated[int, Field(ge=1, lt=2**63)]
 DeadLetterId = Annotated[int, Path(ge=1, lt=2**63, description="The dead letter's ID.")]
 Limit = Annotated[int, Query(ge=1, le=200, description="Maximum number of results.")]
@@ -176,7 +171,7 @@ def build_filter(
 ) -> Filter:
     """Build a filter from the query parameters."""
     return Filter(
-        status=None if status == "all" else status,
+        status=read_status(status),
         reason=reason,
         task=task,
         consumer=consumer,
@@ -188,19 +183,8 @@ def build_filter(
         since=since,
         until=until,
         error=error,
-        arguments=tuple(admin.harness.argument(*_argument(each)) for each in argument or ()),
+        arguments=tuple(admin.harness.argument(*read_pair(each, ":")) for each in argument or ()),
     )
-
-
-def _argument(given: str) -> tuple[str, str]:
-    name, colon, value = given.partition(":")
-    if not (name and colon):
-        raise BadRequest(f"argument must be name:value, such as account_id:7, got {given!r}.")
-    return name, value
-
-
-class BadRequest(HarnessError):
-    """The request is invalid."""
 
 
 QueryFilter = Annotated[Filter, Depends(build_filter)]
@@ -408,10 +392,6 @@ def show_metrics(request: Request, admin: CurrentAdmin) -> Response:
 # -- actions ----------------------------------------------------------------------------------------------------------
 
 
-class KeyUsed(HarnessError):
-    """An Idempotency-Key was used for another request."""
-
-
 class IdempotentCall:
     """Execute an action once per actor and `Idempotency-Key`, or unconditionally without a key."""
 
@@ -453,7 +433,7 @@ class IdempotentCall:
         if found is None:
             return None
         if found[0] != self.digest or found[1].get("tenants", self.tenants) != self.tenants:
-            raise KeyUsed("This Idempotency-Key was used for another request. Use a new key for each action.")
+            raise InvalidRequest("This Idempotency-Key was used for another request. Use a new key for each action.")
         return JSONResponse(found[1]["body"], found[1]["status"])
 
 
@@ -477,7 +457,7 @@ def _check_parameters(request: Request) -> None:
     for name in request.query_params:
         values = request.query_params.getlist(name)
         if name not in known:
-            raise BadRequest(f"Unknown query parameter {name!r}. This route accepts: {', '.join(known) or 'none'}.")
+            raise InvalidRequest(f"Unknown query parameter {name!r}. This route accepts: {', '.join(known) or 'none'}.")
         if not all(values):
             raise RequestValidationError([{"loc": ("query", name), "msg": "Must not be empty"}])
 
@@ -563,7 +543,7 @@ def edit_dead_letter(
     try:
         arguments = parse_json(body)["arguments"]  # in `given`, every number is a float
     except ValueError as error:
-        raise BadRequest(f"The body is not valid JSON: {error}.") from None
+        raise InvalidRequest(f"The body is not valid JSON: {error}.") from None
     call = partial(admin.review.edit, dead_letter_id, arguments, given.note, literal=given.literal, seen=given.seen)
     return execute(call, lambda job_id: {"dead_letter_id": dead_letter_id, "job_id": job_id}, 202)
 

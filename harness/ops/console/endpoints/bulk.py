@@ -11,7 +11,6 @@ from fastapi import APIRouter, Path, Response
 from fastapi.encoders import jsonable_encoder
 from pydantic import Field
 
-from harness.failures.reasons import get_bulk_exclusions
 from harness.ops.access.identity import Permission
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, Body, Id, Idempotent, Limit, QueryFilter, Text
@@ -19,6 +18,7 @@ from harness.ops.console.responses import JSONResponse
 from harness.ops.errors import NotFound
 from harness.ops.letters.bulk import MAX_BULK
 from harness.ops.letters.bulk_queries import BulkAct, BulkRequest
+from harness.ops.request import DEFAULT_RATE, DEFAULT_STOP_AFTER, MAX_RATE
 
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
 
@@ -37,8 +37,8 @@ class Bulk(Body):
     newest: Id | None = None
     limit: Annotated[int, Field(ge=1, le=MAX_BULK)] | None = None
     ids: Annotated[list[Id], Field(min_length=1, max_length=MAX_BULK)] | None = None
-    rate: Annotated[float, Field(gt=0, le=10_000, allow_inf_nan=False)] | None = 10.0
-    stop_after: Annotated[int, Field(ge=1, lt=2**31)] | None = 5
+    rate: Annotated[float, Field(gt=0, le=MAX_RATE, allow_inf_nan=False)] | None = DEFAULT_RATE
+    stop_after: Annotated[int, Field(ge=1, lt=2**31)] | None = DEFAULT_STOP_AFTER
     note: Text | None = None
     rerun_finished: bool = False
     no_effect: bool = False
@@ -55,8 +55,7 @@ def begin_bulk(admin: CurrentAdmin, which: QueryFilter, execute: Idempotent, giv
     """
     action = Permission.discard if given.action == "discard" else Permission.replay
     admin.require(Permission.view, action, Permission.bulk)
-    skipped = () if given.ids or given.action == "discard" else get_bulk_exclusions(which.reason)
-    which = replace(which, ids=tuple(given.ids or ()), newest=given.newest, without=skipped)
+    which = replace(which, ids=tuple(given.ids or ()), newest=given.newest)
     wanted = BulkRequest(str(action), given.note, given.rate, given.stop_after, current_limits=given.current_limits)
     call = partial(
         admin.bulk.start,

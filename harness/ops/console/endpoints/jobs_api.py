@@ -13,13 +13,14 @@ from harness.core.durations import coerce_duration
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Then
 from harness.ops.console.access import CurrentAdmin
-from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, BadRequest, Body, Idempotent, JobQuery, Text, When
+from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, Body, Idempotent, JobQuery, Text, When
 from harness.ops.jobs import steer
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.ops.jobs.remote import ActiveRun
 from harness.ops.jobs.rescheduling import Rescheduled
 from harness.ops.jobs.running import RunningJob
 from harness.ops.jobs.workers import WorkerStatus
+from harness.ops.request import InvalidRequest
 from harness.outcomes.status import Cancellation
 from harness.store.monitoring.run_counts import TaskStats
 from harness.store.pauses import RATE, Pause, What
@@ -110,7 +111,7 @@ def postpone_job(admin: CurrentAdmin, execute: Idempotent, given: Postpone) -> R
     admin.require(Permission.view, Permission.steer)
     until = given.until if given.seconds is None else given.seconds
     if until is None or (given.until and given.seconds):
-        raise BadRequest("Specify either until or seconds.")
+        raise InvalidRequest("Specify either until or seconds.")
     call = partial(admin.steering.postpone, [given.job_id], until, given.note, task=given.task)
     return execute(call, _moved, 200)
 
@@ -140,7 +141,7 @@ def steer_jobs(admin: CurrentAdmin, which: JobQuery, execute: Idempotent, given:
     """Jobs that have started are skipped. Requires `bulk`. Without `view_payload`, each ID is null."""
     admin.require(Permission.view, Permission.steer, Permission.bulk)
     if (given.action == "postpone") != (given.seconds is not None):
-        raise BadRequest("Specify seconds to postpone, and only then.")
+        raise InvalidRequest("Specify seconds to postpone, and only then.")
 
     def cancel(then: Then) -> list[str]:
         ids = admin.steering.select_confirmed(which, given.expect, MAX_CANCELLED)

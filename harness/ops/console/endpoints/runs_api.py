@@ -9,9 +9,10 @@ from fastapi import APIRouter, Depends, Query, Request, Response
 from harness.features.history.search import Term
 from harness.features.history.values import RunFilter
 from harness.ops.console.access import CurrentAdmin
-from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, After, Limit, Text, When, _argument, _page
+from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, After, Limit, Text, When, _page
 from harness.ops.console.format import parse_cursor
 from harness.ops.jobs.runs import RunRecord
+from harness.ops.request import read_pair
 from harness.worker.reporting.runs import RunOutcome
 
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
@@ -47,7 +48,7 @@ def build_filter(
         tenant=tenant,
         since=since,
         until=until,
-        arguments=tuple(Term.parse(*_argument(each)) for each in argument or ()),
+        arguments=tuple(Term.parse(*read_pair(each, ":")) for each in argument or ()),
         words=q,
     )
 

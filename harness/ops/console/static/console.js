@@ -39,7 +39,7 @@ const KEPT = ".confirm, [data-kept]";
 function keyOf(node) {
   if (node.nodeType !== Node.ELEMENT_NODE) return node.nodeName;
   let name = node.getAttribute("id") || node.getAttribute("href") || node.getAttribute("name") || node.ariaLabel || node.classList[0];
-  if (node.matches("option, button")) name = node.value;
+  if (node.matches("option, button, td input")) name = node.value;
   else if (node.matches("tr:not([id])")) name = $("a", node)?.href;
   else if (node.matches("form:not([id])")) name = $$("button, [type=hidden]:not([name=once])", node).map((each) => each.value);
   return `${node.nodeName} ${name}`;
@@ -138,7 +138,7 @@ function settle(page) {
 
 // Return why the page must not change now: that would move a row or a button that the user is after.
 function findHold(page) {
-  const targets = (where) => $$("#main :is(tr, a, form, button)", where).filter((each) => !each.closest(KEPT)).map(keyOf).join();
+  const targets = (where) => $$("#main :is(tr, a, form, button, td input)", where).filter((each) => !each.closest(KEPT)).map(keyOf).join();
   if (targets(page) === targets(document)) return null;
   if ($("td input:checked")) return "rows are selected";
   return Date.now() - aimedAt < AIMING ? "you point at it" : null;

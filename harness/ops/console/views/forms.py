@@ -18,19 +18,21 @@ from harness.core.errors import (
     UsageError,
 )
 from harness.core.text import pluralize
-from harness.failures.reasons import EXCLUDED_FROM_BULK, get_bulk_exclusions
+from harness.failures.reasons import EXCLUDED_FROM_BULK
 from harness.maintenance.replay import Result, check_reason
 from harness.ops.access.identity import Permission
 from harness.ops.console.summaries import PROBE, find_edit
 from harness.ops.console.view import ROWS, Notice, Rendering, View
 from harness.ops.console.views import job_list, limits
 from harness.ops.console.views.editing import build_diff, list_literals, parse_arguments
-from harness.ops.console.views.letters import cause_filter, letter, letters, matching, parse_ids, parse_until
+from harness.ops.console.views.letters import UNTIL, cause_filter, letter, letters, matching
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.jobs import steer
 from harness.ops.jobs.rescheduling import Rescheduled
 from harness.ops.letters.bulk import MAX_BULK, FewerLeft
+from harness.ops.letters.bulk_operations import check_stamp
 from harness.ops.letters.bulk_queries import BulkRequest
+from harness.ops.request import read_choice, read_number, read_rate, read_seconds, read_selection
 from harness.store.dead_letter_search import Filter
 from harness.store.dead_letters import Destination
 from harness.store.pauses import What
@@ -39,7 +41,7 @@ Form = Mapping[str, str]
 #: Takes the view, the form, and the ID in the path or the selected IDs.
 Handler = Callable[[View, Form, Sequence[int]], str | Notice | Rendering]
 _FIELDS = {"act", "once", "id", "reason", "seen", "newest", "at", "number", "rate", "stop", "until", "kind", "name"}
-_FIELDS |= {"rerun_finished", "current_limits", "to_queue"}
+_FIELDS |= {"rerun_finished", "current_limits", "to_queue", "stamp"}
 _DONE = {"now": "made due now", "postpone": "postponed", "cancel": "cancelled"}
 _NAVIGATION = {"do", "told", "act", "before", "after"}
 #: The query parameters that each page's forms may be posted with.
@@ -61,8 +63,8 @@ def submit(view: View, form: Form, ids: Sequence[str]) -> str | Notice | Renderi
     unknown |= {name for name in form.keys() - fields if not name.startswith(("argument.", "remove."))}
     if unknown:
         raise UsageError(f"Unknown parameters: {', '.join(sorted(unknown))}. Nothing was done.")
-    view.chosen = parse_ids(ids)
-    return handler(view, form, [int(number)] if number else view.chosen)
+    view.chosen = read_selection(ids)
+    return handler(view, form, [int(number)] if number else [*view.chosen])
 
 
 def rejection(view: View, error: Refused | InvalidPayload) -> Notice:
@@ -95,10 +97,11 @@ class PartlyDone(Refused):
 
 
 def _number(form: Form, name: str) -> int | None:
-    text = form.get(name, "")
-    if text and not (text.isascii() and text.isdecimal() and len(text) < 19):
-        raise UsageError(f"{name} must be a number, got {text!r}.")
-    return int(text) if text else None
+    return read_number(form.get(name), name)
+
+
+def _until(form: Form) -> float:
+    return read_seconds(form.get("until") or UNTIL[0][0], "until")
 
 
 def _destination(form: Form) -> Destination:
@@ -183,7 +186,8 @@ def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
     if risky := [str(row.id) for row in rows if row.reason in EXCLUDED_FROM_BULK]:
         which = ", ".join(risky[:3]) + (", …" if len(risky) > 3 else "")
         raise Refused(f"These may take effect a second time: {which}. Review them individually.")
-    _run_each(partial(view.reader.review.replay_many, ids, form.get("reason") or None, to=_destination(form)))
+    reason = form.get("reason") or None
+    _run_each(partial(view.reader.review.replay_many, ids, reason, seen=view.chosen, to=_destination(form)))
     return "replaying"
 
 
@@ -197,7 +201,7 @@ def _ask_discard(view: View, form: Form, ids: Sequence[int]) -> Rendering:
 def _discard_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
     view.reader.require(Permission.discard)
     _check_selection(ids)
-    _run_each(partial(view.reader.review.discard_many, ids, form.get("reason", "")))
+    _run_each(partial(view.reader.review.discard_many, ids, form.get("reason", ""), seen=view.chosen))
     return "discarding"
 
 
@@ -214,11 +218,15 @@ def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest,
     if (to := _destination(form)).queue is not None:
         raise UsageError("A bulk operation cannot change the queue. Nothing was done.")
     wanted = replace(wanted, current_limits=to.current_limits)
-    skipped = get_bulk_exclusions(which.reason) if wanted.action == "replay" else ()
-    which = replace(which, newest=_number(form, "newest"), without=skipped)
-    seen = _number(form, "seen") or 0
-    is_confirmed = form.get("rerun_finished") == "on"
-    return f"act={view.reader.bulk.start(wanted, which, expect=seen, limit=limit, rerun_finished=is_confirmed)}"
+    act_id = view.reader.bulk.start(
+        wanted,
+        replace(which, newest=_number(form, "newest")),
+        expect=_number(form, "seen") or 0,
+        limit=limit,
+        seen_stamp=form.get("stamp"),
+        rerun_finished=form.get("rerun_finished") == "on",
+    )
+    return f"act={act_id}"
 
 
 def _rendered_at(form: Form) -> datetime:
@@ -232,12 +240,13 @@ def _probe(view: View, form: Form, ids: Sequence[int]) -> str:
     found = view.reader.narrowed(Permission.replay, Permission.bulk).letters.select_pending(
         cause_filter(view.causes.get(ids[0])), PROBE
     )
-    fields = {"seen": str(len(found)), "current_limits": form.get("current_limits", "")}
+    fields = {name: form.get(name, "") for name in ("current_limits", "stamp")} | {"seen": str(len(found))}
     return _start_bulk(view, fields, ids, BulkRequest("replay", "As a probe"), PROBE)
 
 
 def _replay_all(view: View, form: Form, ids: Sequence[int]) -> str:
-    rate, stop_after = (min(_number(form, name) or 0, MAX_BULK) or None for name in ("rate", "stop"))
+    rate = read_rate(number, "rate") if (number := _number(form, "rate")) else None
+    stop_after = min(_number(form, "stop") or 0, MAX_BULK) or None
     return _start_bulk(view, form, ids, BulkRequest("replay", form.get("reason", "").strip() or None, rate, stop_after))
 
 
@@ -247,19 +256,21 @@ def _discard_all(view: View, form: Form, ids: Sequence[int]) -> str:
     if seen > 1 and typed != str(seen):
         raise Refused(f"Type {seen:,} to confirm the number of dead letters. You typed {typed or 'nothing'}.")
     if seen == 1 and view.path.startswith("/causes/") and not view.may("bulk"):
-        return _discard_chosen(view, form, _only_pending(view, ids[0], _number(form, "newest")))
+        return _discard_chosen(view, form, _choose_only_pending(view, form, ids[0]))
     return _start_bulk(view, form, ids, BulkRequest("discard", check_reason(form.get("reason", ""))))
 
 
 def _replay_one(view: View, form: Form, ids: Sequence[int]) -> str:
-    return _replay_chosen(view, form, _only_pending(view, ids[0], _number(form, "newest")))
+    return _replay_chosen(view, form, _choose_only_pending(view, form, ids[0]))
 
 
-def _only_pending(view: View, cause_id: int, newest: int | None) -> list[int]:
-    found = view.reader.letters.select_pending(replace(cause_filter(view.causes.get(cause_id)), newest=newest), 2)
-    if len(found) != 1:
+def _choose_only_pending(view: View, form: Form, cause_id: int) -> list[int]:
+    which = replace(cause_filter(view.causes.get(cause_id)), newest=_number(form, "newest"))
+    if len(found := view.reader.letters.select_pending(which, 2)) != 1:
         raise Refused("This cause no longer has exactly one pending dead letter.")
-    return [found[0][0]]
+    check_stamp(found, form.get("stamp"))
+    view.chosen = dict(found)
+    return [*view.chosen]
 
 
 def _stop(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -273,7 +284,7 @@ def _note(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _mute(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.triage.mute(ids[0], form.get("reason", ""), parse_until(form))
+    view.reader.triage.mute(ids[0], form.get("reason", ""), _until(form))
     return "muted"
 
 
@@ -285,13 +296,21 @@ def _unmute(view: View, form: Form, ids: Sequence[int]) -> str:
 # -- waiting jobs ------------------------------------------------------------------------------------------------------
 
 
+def _get_job_id(view: View, form: Form) -> str:
+    """Return the ID of the page's job. Raises Refused if it has failed again since the form was shown."""
+    job_id = view.query.get("id", "")
+    if (seen := _number(form, "seen")) is not None:
+        view.reader.steering.check_unchanged(job_id, form.get("task"), seen)
+    return job_id
+
+
 def _now(view: View, form: Form, ids: Sequence[int]) -> str | Notice:
-    return _report_move("now", view.reader.steering.run_now([view.query.get("id", "")], task=form.get("task")))
+    return _report_move("now", view.reader.steering.run_now([_get_job_id(view, form)], task=form.get("task")))
 
 
 def _postpone(view: View, form: Form, ids: Sequence[int]) -> str | Notice:
     reason = check_reason(form.get("reason", ""))
-    result = view.reader.steering.postpone([view.query.get("id", "")], parse_until(form), reason, task=form.get("task"))
+    result = view.reader.steering.postpone([_get_job_id(view, form)], _until(form), reason, task=form.get("task"))
     return _report_move("postponed", result)
 
 
@@ -304,11 +323,11 @@ def _report_move(told: str, result: Rescheduled) -> str | Notice:
 
 
 def _stop_job(view: View, form: Form, ids: Sequence[int]) -> str:
-    return str(view.reader.steering.stop(view.query.get("id", ""), form.get("reason", ""), task=form.get("task")))
+    return str(view.reader.steering.stop(_get_job_id(view, form), form.get("reason", ""), task=form.get("task")))
 
 
 def _terminate(view: View, form: Form, ids: Sequence[int]) -> str:
-    return str(view.reader.steering.terminate(view.query.get("id", ""), form.get("reason", ""), task=form.get("task")))
+    return str(view.reader.steering.terminate(_get_job_id(view, form), form.get("reason", ""), task=form.get("task")))
 
 
 def _ask_jobs(action: str, view: View, form: Form, ids: Sequence[int]) -> Rendering:
@@ -326,7 +345,7 @@ def _steer_chosen(action: str, view: View, form: Form, ids: Sequence[int]) -> No
 
 def _steer_all(action: str, view: View, form: Form, ids: Sequence[int]) -> Notice:
     view.reader.require(Permission.steer, Permission.bulk)
-    which = job_list.pinned(view, _number(form, "newest"))
+    which = replace(job_list.matching(view), newest=_number(form, "newest"))
     seen = _number(form, "seen") or 0
     return _steer_rows(
         action, view, form, view.reader.steering.select_confirmed(which, seen, job_list.MAX_SELECTED[action])
@@ -336,15 +355,20 @@ def _steer_all(action: str, view: View, form: Form, ids: Sequence[int]) -> Notic
 def _steer_rows(action: str, view: View, form: Form, ids: Sequence[int]) -> Notice:
     steering = view.reader.steering
     reason = form.get("reason", "")
+    changed = steering.find_changed(view.chosen)
+    ids = [row_id for row_id in ids if row_id not in changed]
     if action == "cancel":
         result = Rescheduled(steering.cancel_rows(ids, reason), [], "")
     elif action == "postpone":
-        result = steering.reschedule_rows(ids, parse_until(form), check_reason(reason))
+        result = steering.reschedule_rows(ids, _until(form), check_reason(reason))
     else:
         result = steering.reschedule_rows(ids, None, reason.strip() or None)
     done = f"{pluralize(len(result.changed), view.noun)} {_DONE[action]}. {result.warning}".rstrip()
-    if skipped := len(ids) - len(result.changed) - len(result.kept):
-        why = f"{skipped:,} had been published, had started or had finished."
+    skipped = {
+        "had failed again since the list was shown": len(changed),
+        "had been published, had started or had finished": len(ids) - len(result.changed) - len(result.kept),
+    }
+    if why := " ".join(f"{count:,} {text}." for text, count in skipped.items() if count):
         return Notice(f"{done} {why}", "Some were skipped.", "amber")
     if action == "cancel":
         return Notice(f"{done} They are dead letters now, and can be replayed.")
@@ -353,7 +377,7 @@ def _steer_rows(action: str, view: View, form: Form, ids: Sequence[int]) -> Noti
 
 def _pause(view: View, form: Form, ids: Sequence[int]) -> str:
     target = _pause_target({**form, "name": form.get("name", "").strip()})
-    view.reader.pausing.pause(*target, form.get("reason", ""), until=parse_until(form) if form.get("until") else None)
+    view.reader.pausing.pause(*target, form.get("reason", ""), until=_until(form) if form.get("until") else None)
     return "unknown-queue" if steer.get_pause_warning(view.reader.harness, *target) else "paused"
 
 
@@ -367,9 +391,7 @@ def _resume(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _pause_target(form: Form) -> tuple[What, str]:
-    if (kind := form.get("kind", "")) not in list(What):
-        raise UsageError(f"kind must be one of {', '.join(What)}, got {kind!r}.")
-    return What(kind), form.get("name", "")
+    return read_choice(form.get("kind", ""), "kind", What), form.get("name", "")
 
 
 def _run(view: View, form: Form, ids: Sequence[int]) -> str:

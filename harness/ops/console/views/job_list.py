@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -18,6 +18,7 @@ from harness.ops.console.views.letters import UNTIL, pick
 from harness.ops.console.views.waits import LABELS, describe_waiting
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.ops.jobs.unfinished import Count, UnfinishedTask
+from harness.ops.request import Selection
 from harness.outcomes.state import STATES, Wait
 from harness.store.waiting import JobFilter, select_kinds
 from harness.worker.reporting.queues import get_queue_names
@@ -45,12 +46,12 @@ _LEADS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class PendingAction:
     """An action that awaits confirmation: on the rows `ids`, or on `count` matches up to the row `newest`."""
 
     action: str
     count: int
-    ids: Sequence[int] = ()
+    ids: Selection = field(default_factory=dict)
     newest: int = 0
 
 
@@ -124,18 +125,12 @@ def _get_names(view: View) -> dict[str, Any]:
 
 
 def _get_kind(view: View) -> Wait | None:
-    text = view.query.get("for", "").lower()
-    if text and text not in list(Wait):
-        raise UsageError(f"for must be one of {', '.join(Wait)}, got {text!r}.")
-    return Wait(text) if text else Wait.lease if view.query.get("lease") else None
+    return view.choice("for", Wait) or (Wait.lease if view.query.get("lease") else None)
 
 
 def _get_state(view: View) -> str:
     kind = _get_kind(view)
-    implied = next((name for name, kinds in STATES.items() if kind in kinds), RUNNING)
-    if (state := view.query.get("state", "").lower() or implied) not in _LEADS:
-        raise UsageError(f"state must be one of {', '.join(_LEADS)}, got {state!r}.")
-    return state
+    return view.choice("state", _LEADS) or next((name for name, kinds in STATES.items() if kind in kinds), RUNNING)
 
 
 def build_tabs(view: View, here: str) -> list[dict[str, Any]]:
@@ -242,10 +237,10 @@ def _build_list(view: View, state: str) -> dict[str, Any]:
     action, _, extent = view.do.partition("-")
     asked = None
     if view.chosen and extent == "chosen" and action in ("postpone", "cancel"):
-        asked = Selection(action, len(view.chosen), view.chosen)
+        asked = PendingAction(action, len(view.chosen), view.chosen)
     elif can_choose_all and extent == "all" and action in MAX_SELECTED:
         ids = view.reader.steering.select(which, MAX_SELECTED[action])
-        asked = Selection(action, len(ids), newest=max(ids, default=0))
+        asked = PendingAction(action, len(ids), newest=max(ids, default=0))
     buttons = [Button("now-all", "Run all now…", asks=True), Button("postpone-all", "Postpone all…", asks=True)]
     return {
         "jobs": [describe_waiting(row) for row in shown],
@@ -259,8 +254,3 @@ def _build_list(view: View, state: str) -> dict[str, Any]:
         "next": view.link(after=format_cursor(shown[-1]["cursor"])) if len(rows) > ROWS else "",
         "lease": which.lease,
     }
-
-
-def pinned(view: View, newest: int | None) -> JobFilter:
-    """Return the page's filter, without the jobs that were stored after its confirmation was shown."""
-    return replace(matching(view), newest=newest)

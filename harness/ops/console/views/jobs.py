@@ -51,6 +51,7 @@ def job(view: View) -> Rendering:
         "related": _related(view, found),
         "conflicts": view.reader.jobs.conflicts(job_id)[:MAX_RELATED] if stored else [],
         "acts": acts,
+        "pinned": _pin(found[0]) if found else {},
         "do": view.asks(acts),
         "until": UNTIL,
         "results": None,
@@ -182,6 +183,11 @@ def _get_fields(row: Any) -> dict[str, Any]:
     return {name: getattr(row, name) for name in ("tenant", "ordering_key", "queue", "arguments")}
 
 
+def _pin(job: JobLife) -> dict[str, Any]:
+    """Return the fields that confine an action to this task, and to the attempt for which it waits."""
+    return {"task": job.task} | ({"seen": job.waits["attempts"]} if job.waits and not job.running else {})
+
+
 def _get_buttons(view: View, job: JobLife) -> list[Button]:
     if job.running is not None and (job.running.is_leased or not job.running.last_reported_at):
         may_read, may_steer = (view.reader.may(each, job.running.tenant) for each in _ON_RUNNING)
@@ -198,7 +204,7 @@ def _get_buttons(view: View, job: JobLife) -> list[Button]:
     if job.state is not HistoryState.waiting or job.merged or not view.may("steer"):
         return []
     return [
-        Button("now", "Run now", fields={"task": job.task}),
+        Button("now", "Run now", fields=_pin(job)),
         Button("postpone", "Postpone…", asks=True),
         Button("cancel", "Cancel…", asks=True, apart=True),
     ]

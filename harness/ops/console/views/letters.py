@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
 from harness.arguments.message import find_attachments
-from harness.core.durations import coerce_duration, reject_months
-from harness.core.errors import UsageError
 from harness.core.text import pluralize, short_type
 from harness.failures.failure import Reason
 from harness.failures.frames import application_frames
@@ -23,7 +20,6 @@ from harness.failures.reasons import (
     VANISHED,
     WRITES_ONCE,
     advice_for,
-    get_bulk_exclusions,
     is_tracked,
     is_unbuilt_callback,
 )
@@ -48,6 +44,7 @@ from harness.ops.console.view import ROWS, Button, Rendering, View
 from harness.ops.console.views.editing import build_fields
 from harness.ops.jobs.timeline import Step, dead_letter_steps, failure_steps
 from harness.ops.letters.bulk import MAX_BULK
+from harness.ops.letters.bulk_operations import stamp
 from harness.ops.letters.bulk_queries import ActState, BulkAct
 from harness.ops.letters.cause_queries import STILL_FAILING, Cause, State
 from harness.ops.letters.messages import CauseMessages
@@ -55,6 +52,7 @@ from harness.ops.letters.queues import ReplayQueues
 from harness.ops.letters.reading import MAX_COUNT
 from harness.ops.letters.retry_reading import RetryReader
 from harness.ops.records import Details, Page, Row
+from harness.ops.request import read_number, read_seconds
 from harness.store.audit import Action
 from harness.store.dead_letter_search import Filter
 
@@ -72,7 +70,7 @@ MAX_ERROR_LENGTH = 240
 def causes(view: View) -> Rendering:
     """List causes, most urgent first."""
     which = view.query.get("which", "")
-    reason = _reason(view)
+    reason = view.choice("reason", Reason)
     offset = view.number("from") or 0
     find = partial(
         view.causes.find,
@@ -129,7 +127,7 @@ def matching(view: View, at: datetime | None = None) -> Filter:
     since = _parse_since(view)
     which = Filter(
         task=view.query.get("job") or None,
-        reason=_reason(view),
+        reason=view.choice("reason", Reason),
         tenant=view.query.get("tenant") or None,
         error=view.query.get("q") or None,
         correlation_id=view.query.get("correlation") or None,
@@ -137,17 +135,15 @@ def matching(view: View, at: datetime | None = None) -> Filter:
         since=at - timedelta(seconds=since) if since and at else None,
         unresolved=view.query.get("which") != "closed",
     )
-    if not view.query.get("cause"):
+    if (cause_id := read_number(view.query.get("cause"), "cause")) is None:
         return which
-    if (cause_id := view.number("cause")) is None:
-        raise UsageError(f"cause must be a number, got {view.query['cause']!r}.")
     found = view.causes.get(cause_id)
     return replace(which, consumer=found.consumer, reason=which.reason or found.reason, fingerprint=found.fingerprint)
 
 
 def letters(view: View) -> Rendering:
     """List dead letters, newest first."""
-    asked = view.chosen if view.do == "discard-chosen" else ()
+    asked = view.chosen if view.do == "discard-chosen" else {}
     job = view.query.get("job")
     correlation = view.query.get("correlation")
     closed = view.query.get("which") == "closed"
@@ -174,7 +170,7 @@ def letters(view: View) -> Rendering:
         "clears_limits": _offer_current_limits(
             view.reader, {row.reason for row in page.rows}, [row.id for row in page.rows]
         ),
-        "errors": view.reader.letters.distinct_errors(asked) if asked else [],
+        "errors": view.reader.letters.distinct_errors([*asked]) if asked else [],
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
         "choose": choose,
@@ -276,6 +272,7 @@ def build_rows(view: View, rows: Sequence[Row], *, by_error: bool) -> list[dict[
     return [
         {
             "id": row.id,
+            "seen": row.replays - (row.status == "replayed"),  # the failure of a running replay is a change too
             "job_id": row.job_id or f"dead letter {row.id}",
             "second": name_error(row) if by_error else in_one_line(view.name_arguments(row.task, row.arguments)),
             "tenant": row.tenant,
@@ -296,13 +293,6 @@ def _label_row(row: Row, succession: str | None) -> StatusLabel | None:
     if row.status == "replayed":
         return StatusLabel("Replaying", "")
     return StatusLabel("Failed again", "red") if row.replays else None
-
-
-def _reason(view: View) -> Reason | None:
-    text = view.query.get("reason", "")
-    if text and text.lower() not in list(Reason):
-        raise UsageError(f"reason must be one of {', '.join(Reason)}, got {text!r}.")
-    return Reason(text.lower()) if text else None
 
 
 def _empty_message(view: View, what: str) -> str:
@@ -369,8 +359,9 @@ def cause(view: View, cause_id: int) -> Rendering:
     affected = view.causes.affected(found)
     operation = active_bulk(view) or _find_unfinished_bulk(view, found)
     is_replaying = operation is not None and operation.state is ActState.running
-    buttons = get_cause_buttons(view, found, summary.is_safe and not found.retries, is_replaying=is_replaying)
-    queues = _find_next_queues(view, which)
+    oldest = view.reader.letters.select_pending(which, PROBE) if view.may("replay") else []
+    buttons = get_cause_buttons(view, found, summary.is_safe and not found.retries, oldest, is_replaying=is_replaying)
+    queues = view.reader.letters.find_queues([letter_id for letter_id, _ in oldest])
     if view.may("edit") and found.pending and not is_replaying and _is_misrouted(queues, {found.reason}):
         redirect = Button("redirect", "Replay to another queue…", href=f"/dead-letters?cause={found.id}")
         buttons.insert(sum(button.name.startswith(("probe", "replay")) for button in buttons), redirect)
@@ -434,20 +425,10 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     scope = view.reader.narrowed(*[Permission(action)] if action else [])
     if action and view.may("bulk"):
         scope = scope.narrowed(Permission.bulk)
-    which = replace(which, without=get_bulk_exclusions(which.reason) if action == "replay" else ())
-    ids = [letter_id for letter_id, _ in scope.letters.select_pending(which, MAX_BULK)]
-    errors = scope.letters.distinct_errors(ids) if action else []
-    warning = scope.letters.get_replay_warning(ids) if action == "replay" else ""
-    return {
-        "count": len(ids),
-        "errors": errors,
-        "warning": warning,
-        "queues": scope.letters.find_queues(ids if action == "replay" else ()),
-        "clears_limits": _offer_current_limits(
-            scope, scope.letters.list_reasons(ids if action == "replay" else ()), ids
-        ),
+    found = scope.bulk.preview(action, which)
+    return {name: getattr(found, name) for name in ("count", "fields", "errors", "warning", "queues")} | {
+        "clears_limits": _offer_current_limits(scope, found.reasons, found.ids),
         "is_finished": which.reason is Reason.swallowed,
-        "fields": {"seen": len(ids), "newest": max(ids, default=0)},
     }
 
 
@@ -459,12 +440,6 @@ def _find_queues(view: View, rows: Sequence[Row]) -> ReplayQueues:
 def _is_misrouted(queues: ReplayQueues, reasons: set[str]) -> bool:
     """Return whether the page's advice mentions a replay to another queue."""
     return bool(queues.names) and (bool(queues.unread) or Reason.unknown_task in reasons)
-
-
-def _find_next_queues(view: View, which: Filter) -> ReplayQueues:
-    """Return the queues of the oldest dead letters, which a cause's buttons replay without a confirmation."""
-    oldest = view.reader.letters.select_pending(which, PROBE) if view.may("replay") else []
-    return view.reader.letters.find_queues([letter_id for letter_id, _ in oldest])
 
 
 def active_bulk(view: View) -> BulkAct | None:
@@ -479,29 +454,32 @@ def _find_unfinished_bulk(view: View, found: Cause) -> BulkAct | None:
     return next((each for each in own if each.state is ActState.running or each.replayed), None) if found.open else None
 
 
-def get_cause_buttons(view: View, found: Cause, safe: bool, *, is_replaying: bool = False) -> list[Button]:
+def get_cause_buttons(
+    view: View, found: Cause, safe: bool, oldest: Sequence[tuple[int, int]] = (), *, is_replaying: bool = False
+) -> list[Button]:
     """Return a cause's buttons. Jobs that could take effect twice are never replayed without a confirmation.
 
-    `is_replaying` means that a bulk operation on it is still running.
+    A button without one replays the `oldest` dead letters. `is_replaying` means that a bulk operation is still running.
     """
     buttons = []
     bulk = view.may("bulk")
     left = found.pending
     clears_limits = None
     if found.reason is Reason.timed_out:
-        first = view.reader.letters.select_pending(cause_filter(found), PROBE)
-        clears_limits = view.reader.letters.has_raised_limits([letter_id for letter_id, _ in first])
+        clears_limits = view.reader.letters.has_raised_limits([letter_id for letter_id, _ in oldest])
+    fields = {"stamp": stamp(oldest)}
+    at_once = Button("probe", f"Replay {PROBE} as a probe", first=safe, fields=fields, clears_limits=clears_limits)
     may_replay = left and view.may("replay") and not is_replaying
     may_replay = may_replay and not is_unbuilt_callback(found.reason, found.fingerprint)
     if may_replay and found.reason is Reason.swallowed and bulk:
         buttons.append(Button("replay", "Replay…" if left == 1 else f"Replay all {number(left)}…", asks=True))
     elif may_replay and found.reason not in EXCLUDED_FROM_BULK:
         if left == 1:
-            buttons.append(Button("replay-one", "Replay", first=safe, clears_limits=clears_limits))
+            buttons.append(replace(at_once, name="replay-one", text="Replay"))
         elif bulk:
             worked = has_probe_worked(found)
             if left > PROBE and not worked:
-                buttons.append(Button("probe", f"Replay {PROBE} as a probe", first=safe, clears_limits=clears_limits))
+                buttons.append(at_once)
             text = f"Replay the other {number(left)}…" if worked else f"Replay all {number(left)}…"
             buttons.append(Button("replay", text, asks=True, first=safe and (worked or left <= PROBE)))
     if (is_replaying or _is_active(view, found)) and view.may("steer") and view.may("platform"):
@@ -665,23 +643,6 @@ def describe_step(step: Step) -> dict[str, Any]:
     return {"at": step.at, "what": what, "kind": step.tone, "error": truncate(step.error, 300)}
 
 
-def parse_ids(values: Iterable[str]) -> tuple[int, ...]:
-    """Parse the IDs of the selected rows."""
-    return tuple(sorted({int(value) for value in values if value.isascii() and value.isdecimal() and len(value) < 19}))
-
-
-def parse_until(form: Mapping[str, str]) -> float:
-    """Return the duration selected in a form, in seconds."""
-    return _parse_seconds("until", form.get("until") or UNTIL[0][0])
-
-
 def _parse_since(view: View) -> float | None:
-    reject_months(text := view.query.get("since", ""))
-    return None if text in ("", "all") else _parse_seconds("since", text)
-
-
-def _parse_seconds(name: str, text: str) -> float:
-    with suppress(ValueError):
-        if 0 < (seconds := float(coerce_duration(text) or 0)) < 10**10:
-            return seconds
-    raise UsageError(f"{name} must be a number of seconds or a duration such as 1h 30m, got {text!r}.")
+    text = view.query.get("since", "")
+    return None if text in ("", "all") else read_seconds(text, "since")

@@ -8,6 +8,7 @@ from harness.core.errors import Refused, UsageError
 from harness.core.text import pluralize
 from harness.ops.console.view import Rendering, View
 from harness.ops.jobs.limits import build_allowance
+from harness.ops.request import read_number
 
 #: The keys shown for each limit.
 KEYS = 50
@@ -34,17 +35,11 @@ def _get_target(view: View, form: Mapping[str, str]) -> tuple[str, str | None]:
     return name, key if key or (limit is not None and limit.key is not None and form.get("kind") == "keyed") else None
 
 
-def _get_count(form: Mapping[str, str], name: str) -> int | None:
-    text = form.get(name, "").strip()
-    if text and not (text.isascii() and text.isdecimal() and len(text) < 10):
-        raise UsageError(f"The {name} must be a whole number, got {text!r}.")
-    return int(text) if text else None
-
-
 def _override(view: View, form: Mapping[str, str], ids: Sequence[int]) -> str:
     try:
         rate = form.get("rate", "").strip() or None
-        numbers = build_allowance(_get_count(form, "concurrency"), rate, _get_count(form, "burst"))
+        concurrency, burst = (read_number(form.get(name), name) for name in ("concurrency", "burst"))
+        numbers = build_allowance(concurrency, rate, burst)
         view.reader.limits.override(*_get_target(view, form), numbers, form.get("reason", ""))
     except UsageError as error:
         raise Refused(str(error)) from None  # keeps the form open with its input

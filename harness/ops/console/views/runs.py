@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from harness.core.durations import clamp_time, parse_duration, parse_time, reject_months
-from harness.core.errors import UsageError
 from harness.features.history.search import SearchRejected
 from harness.features.history.values import RunFilter
 from harness.ops.access.identity import Permission
@@ -25,6 +21,7 @@ from harness.ops.jobs.runs import (
     explain_unrecorded,
 )
 from harness.ops.jobs.withheld import explain_withheld
+from harness.ops.request import read_past_time
 from harness.schema.tables import PageCursor
 from harness.worker.reporting.queues import get_queue_names
 from harness.worker.reporting.runs import RunOutcome
@@ -80,26 +77,12 @@ def _explain_absence(view: View) -> str:
 
 def _build_filter(view: View) -> RunFilter:
     given: dict[str, Any] = {name: view.query.get(name) or None for name in ("task", "queue", "worker", "tenant")}
-    outcome = view.query.get("outcome", "").lower() or None
-    if outcome is not None and outcome not in list(RunOutcome):
-        raise UsageError(f"outcome must be one of {', '.join(RunOutcome)}, got {outcome!r}.")
+    for name in ("since", "until"):
+        if text := view.query.get(name):
+            given[name] = read_past_time(text, name, view.clock.now, view.clock.zone)
     searched = "words" if view.reader.identity.may(Permission.view_payload) else "job_id"
     given[searched] = view.query.get("q", "").strip() or None
-    return RunFilter(outcome=outcome, since=_parse_time(view, "since"), until=_parse_time(view, "until"), **given)
-
-
-def _parse_time(view: View, name: str) -> datetime | None:
-    """Read a parameter that is an age, or a time that is in the viewer's zone unless it names one."""
-    if not (text := view.query.get(name, "")):
-        return None
-    reject_months(text)
-    with suppress(ValueError):
-        return view.clock.now - timedelta(seconds=parse_duration(text))
-    try:
-        at = parse_time(text)
-    except ValueError:
-        raise UsageError(f"{name} must be an age or a time, such as 2h or 2027-01-02 18:00, got {text!r}.") from None
-    return clamp_time(at if at.tzinfo else at.replace(tzinfo=view.clock.zone))
+    return RunFilter(outcome=view.choice("outcome", RunOutcome), **given)
 
 
 def _build_picks(view: View, shown: list[RunRecord]) -> list[dict[str, Any]]:

@@ -6,7 +6,6 @@ from typing import Annotated, Any
 
 from fastapi import APIRouter, Query
 
-from harness.core.errors import UsageError
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, Text
 from harness.ops.console.view import Rendering, View
@@ -20,10 +19,8 @@ INTERVALS = {Period.hour: "minute", Period.day: "half hour", Period.week: "two h
 
 def trends(view: View) -> Rendering:
     """Chart the throughput, depth, waits and durations."""
-    if (period := view.query.get("period", "").lower() or Period.hour) not in list(Period):
-        raise UsageError(f"period must be one of {', '.join(Period)}, got {period!r}.")
     names = {name: view.query.get(name) or None for name in ("task", "queue")}
-    trend = view.reader.trends.get(Period(period), **names)
+    trend = view.reader.trends.get(view.choice("period", Period) or Period.hour, **names)
     points = trend.points
     pattern = "%H:%M" if trend.period is Period.hour else "%a %H:%M"
     model: dict[str, Any] = {

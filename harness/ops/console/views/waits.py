@@ -51,6 +51,7 @@ def describe_waiting(row: dict[str, Any]) -> dict[str, Any]:
         "label": LABELS[row["kind"]],
         "place": f"{'running' if row['running'] else WAIT_NAMES[row['kind']].group} in {row['queue']}",
         "next": row["waits_for"] or when,
+        "seen": row["attempts"],
         "attempts": number(row["attempts"]),
         "error": truncate((is_stuck and row["relay_error"]) or get_error(row), 240),
     }

@@ -319,3 +319,15 @@ def test_dead_letters_are_found_by_an_argument(shell: Shell, place: Place) -> No
     ] == [found]
     assert shell.json("dead-letters", "list", "--argument", "account=8")["total"] == 1  # passed positionally
     assert "Write it like account_id=7" in shell("dead-letters", "list", "--argument", "account", code=2).stderr
+
+
+@pytest.mark.parametrize("words", [["replay"], ["replay", "--rate", "1000"], ["discard", "--note", "tests"]])
+def test_prompt_confirms_no_dead_letter_that_fails_again_while_it_waits(shell, place, monkeypatch, words):
+    letters = [place.dead(f"job-{number}") for number in range(100)]  # a full batch
+
+    def fail_again(*_):
+        place.run("UPDATE core.dead_letters SET replays = 1 WHERE id = :id", id=letters[0])
+
+    monkeypatch.setattr("harness.ops.cli.letters.dead_letters.confirm", fail_again)
+    assert "failed again" in shell("dead-letters", *words, "--task", "pay", code=1 if "--rate" in words else 4).stderr
+    assert place.letter(letters[0]).status == "pending_review"

@@ -185,6 +185,19 @@ def test_rows_do_not_move_under_the_pointer_or_a_selection(console, place, page)
     expect(rows).to_have_text(["second", "first"])
 
 
+def test_update_does_not_confirm_a_selected_row_that_has_failed_again(console, place, page):
+    letter = place.dead("first")
+    page.goto(f"{console.url}/dead-letters")
+    page.get_by_label("first").check()
+    Admin(console.harness, Identity.superuser("Kim")).review.replay(letter)
+    place.run("DELETE FROM core.inbox")
+    place.dead("first")
+    refresh(console, page)
+    page.get_by_role("button", name="Replay 1").click()
+    expect(page.locator("#told")).to_contain_text("Nothing was done")
+    assert place.letter(letter).status == "pending_review"
+
+
 def test_button_under_the_pointer_keeps_its_subject(console, page):
     pausing = Admin(console.harness, Identity.superuser("Kim")).pausing
     pausing.pause(What.tenant, "acme", "unpaid")

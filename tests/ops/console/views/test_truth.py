@@ -201,6 +201,72 @@ def test_rejected_action_keeps_its_selection(console, tab, place):
     assert "1 job postponed" in tab.press("postpone-chosen", reason="bank down")
 
 
+def fail_again(console, admin, letter, job_id):
+    admin.review.replay(letter)
+    console.place.run("DELETE FROM core.inbox")
+    fail(console, job_id)
+
+
+@pytest.mark.parametrize("buttons", [["replay-chosen"], ["ask-discard", "discard-chosen"]])
+def test_selection_leaves_out_a_dead_letter_that_has_failed_again(console, tab, admin, place, buttons):
+    letters = fail(console, "again", "replaying", "same")
+    admin.review.replay(letters[1])
+    tab.read("/dead-letters")
+    tab.select("again", "replaying", "same")
+    fail_again(console, admin, letters[0], "again")
+    fail(console, "replaying")
+    for button in buttons:
+        page = tab.press(button, **{"reason": "tests"} if button == "discard-chosen" else {})
+    assert "2 of 3 dead letters did not change. Dead letter 1 has been replayed" in page
+    assert [place.letter(each).status == "pending_review" for each in letters] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("path", "others", "button", "fields"),
+    [
+        ("/causes/1", "", "replay-one", {}),
+        ("/causes/1", "bcdefghijk", "probe", {}),
+        ("/causes/1?do=replay", "b", "replay", {}),
+        ("/causes/1?do=discard", "", "discard", {"reason": "tests"}),
+        ("/causes/1?do=discard", "b", "discard", {"reason": "tests", "number": "2"}),
+    ],
+)
+def test_action_on_a_cause_is_refused_once_if_a_job_has_failed_again(
+    console, tab, admin, place, path, others, button, fields
+):
+    first, *_ = fail(console, "a", *others)
+    tab.read(path)
+    fail_again(console, admin, first, "a")
+    assert "Nothing was done. A dead letter has failed again" in tab.press(button, **fields)
+    assert (place.letter(first).status, place.run("SELECT FROM core.bulk_acts")) == ("pending_review", [])
+    assert "Nothing was done" not in tab.press(button)
+
+
+@pytest.mark.parametrize("action", ["now", "postpone", "cancel"])
+def test_action_leaves_out_a_waiting_job_that_has_failed_again(tab, place, action):
+    def press(button):
+        return tab.press(button, **{} if action == "now" else {"reason": "bank down"})
+
+    def use_attempt():
+        place.run("UPDATE core.inbox SET attempts = attempts + 1 WHERE job_id = 'again'")
+
+    for job_id in ("again", "same"):
+        add(place, job_id, delay=60, failure="transient")
+    tab.read("/jobs?state=retrying")
+    tab.select("again", "same")
+    if action != "now":
+        tab.press(f"ask-{action}")
+    use_attempt()
+    assert "1 had failed again since the list was shown" in press(f"{action}-chosen")
+    tab.read(f"/jobs?id=again&do={action}")
+    use_attempt()
+    assert "Nothing was done. It has run again" in press(action)
+    steered = "SELECT job_id FROM core.audit_log WHERE action IN ('run_now', 'postponed', 'cancelled') ORDER BY id"
+    assert place.run(steered) == [("same",)]
+    press(action)
+    assert place.run(steered) == [("same",), ("again",)]
+
+
 # -- search
 
 
