@@ -23,10 +23,8 @@ from sqlalchemy.dialects import postgresql
 
 from harness.observe import reports as log
 from harness.ops.cli.main import harness as commands
-from harness.ops.console.endpoints import bulk, limits_api, runs_api
-from harness.ops.console.endpoints import jobs_api as steering
+from harness.ops.console.endpoints import bulk, jobs_api
 from harness.ops.console.endpoints.api import router
-from harness.ops.console.views import trends
 from harness.ops.metrics import port as metrics_port
 from harness.ops.metrics.collector import MAX_UNKNOWN_CONSUMERS, METRICS
 from harness.ops.metrics.spec import MetricSpec
@@ -99,7 +97,7 @@ def _split(section: dict[str, Any], shared: dict[str, Any], title: str) -> tuple
 def http_api() -> str:
     """Describe the routes of the HTTP API from its OpenAPI document."""
     app = FastAPI()
-    for each in (router, bulk.router, steering.router, limits_api.router, runs_api.router, trends.router):
+    for each in (router, bulk.router, jobs_api.router):
         app.include_router(each)
     described = app.openapi()
     routes = {

@@ -28,8 +28,7 @@ from harness.ops.access.identity import Identity, Permission
 from harness.ops.access.queries import NO_TOKEN, Token, Tokens
 from harness.ops.admin import Admin
 from harness.ops.cache import QueryCache
-from harness.ops.console.responses import HTMLResponse
-from harness.ops.console.view import plain_page
+from harness.ops.console.view import HTMLResponse, plain_page
 from harness.runtime import Runtime
 
 #: Session lifetime in seconds.

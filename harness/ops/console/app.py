@@ -23,12 +23,9 @@ from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_unavailabl
 from harness.ops.access.identity import Permission
 from harness.ops.cache import QueryCache
 from harness.ops.console import access, pages
-from harness.ops.console.endpoints import api, bulk, limits_api, runs_api
-from harness.ops.console.endpoints import jobs_api as steering
+from harness.ops.console.endpoints import api, bulk, jobs_api
 from harness.ops.console.format import build_url
-from harness.ops.console.responses import HTMLResponse, JSONResponse
-from harness.ops.console.view import plain_page
-from harness.ops.console.views import trends
+from harness.ops.console.view import HTMLResponse, JSONResponse, plain_page
 from harness.ops.errors import AuditUnavailable, Forbidden, NotFound, QueueUnsearched, WorkflowId
 from harness.ops.metrics.collector import ServiceMetrics, exposition
 from harness.runtime import Runtime
@@ -54,16 +51,7 @@ NO_TABLE = ("42P01", "42703", "42501")
 #: `Retry-After` in seconds while PostgreSQL or the broker is unavailable.
 RETRY_AFTER = 5
 #: In matching order.
-ROUTERS = (
-    pages.router,
-    access.router,
-    bulk.router,
-    api.router,
-    steering.router,
-    limits_api.router,
-    runs_api.router,
-    trends.router,
-)
+ROUTERS = (pages.router, access.router, bulk.router, api.router, jobs_api.router)
 
 
 def create_app(harness: Runtime) -> FastAPI:

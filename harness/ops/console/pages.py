@@ -25,8 +25,7 @@ from harness.ops.access.queries import Requests
 from harness.ops.admin import Admin
 from harness.ops.console.access import SCRIPT_HEADER, CurrentAdmin, find_return_url
 from harness.ops.console.format import TimeFormatter, parse_zone
-from harness.ops.console.responses import HTMLResponse
-from harness.ops.console.view import Notice, Rendering, View
+from harness.ops.console.view import HTMLResponse, Notice, Rendering, View
 from harness.ops.console.views import forms, inbox, jobs, letters, limits, overview, system, trends, workers
 from harness.ops.errors import NotFound
 

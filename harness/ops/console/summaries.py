@@ -29,7 +29,6 @@ from harness.failures.reasons import (
     means,
 )
 from harness.ops.alerts.expected import is_routine
-from harness.ops.console.advice import name_fields
 from harness.ops.console.format import TimeFormatter, number
 from harness.ops.jobs.lookup import CONTINUED
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, has_completed, is_confirmed, was_edited
@@ -86,6 +85,26 @@ class FailureSummary:
     def is_safe(self) -> bool:
         """Whether a replay is the recommended action."""
         return self.colour == GREEN
+
+
+TO_QUEUE = "the field “To queue”"
+#: How the pages name each option.
+_LABELS = {"--to-queue": TO_QUEUE, "--current-limits": "“Use the current time limits”"}
+
+
+def name_fields(advice: str) -> str:
+    """Name the fields of the pages' forms."""
+    for option, label in _LABELS.items():
+        advice = advice.replace(f"with {option}", f"with {label}")
+    return advice
+
+
+def name_keys(advice: Advice) -> Advice:
+    """Name the keys of a replay's JSON body."""
+    do = advice.do
+    for option in _LABELS:
+        do = do.replace(f"with {option}", f"with {option.removeprefix('--').replace('-', '_')}")
+    return replace(advice, do=do)
 
 
 # -- a cause -----------------------------------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,6 +11,7 @@ from functools import lru_cache
 from importlib import import_module
 from typing import Any
 
+from fastapi import responses
 from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
 from markupsafe import Markup
@@ -21,9 +23,8 @@ from harness.jobs.masking import get_signature
 from harness.ops.access.identity import Permission
 from harness.ops.admin import Admin
 from harness.ops.console import format as formats
-from harness.ops.console.advice import TO_QUEUE
 from harness.ops.console.format import TimeFormatter, build_url
-from harness.ops.console.summaries import describe_bulk
+from harness.ops.console.summaries import TO_QUEUE, describe_bulk
 from harness.ops.jobs.unfinished import UnfinishedTasks
 from harness.ops.letters.causes import CauseReader
 from harness.ops.request import Choice, Selection, parse_number, read_choice
@@ -233,6 +234,25 @@ def plain_page(
     """
     given = {"root": root, "title": title, "detail": detail, "again": again, "way_out": way_out, "back": back}
     return named(templates().get_template("plain.html").render(given))
+
+
+def encode(text: str) -> bytes:
+    """Encode text as UTF-8, with a lone surrogate as the escape that JSON and Python use for it."""
+    return text.encode("utf-8", "backslashreplace")
+
+
+class HTMLResponse(responses.HTMLResponse):
+    """A page that may contain any text."""
+
+    def render(self, content: str) -> bytes:
+        return encode(content)
+
+
+class JSONResponse(responses.JSONResponse):
+    """A JSON document that may contain any text."""
+
+    def render(self, content: Any) -> bytes:
+        return encode(json.dumps(content, ensure_ascii=False, allow_nan=False, separators=(",", ":")))
 
 
 class _Given(dict[str, str]):

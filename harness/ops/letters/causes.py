@@ -1,4 +1,4 @@
-"""Read causes on behalf of one identity.
+"""Read, annotate and mute causes on behalf of one identity.
 
 With full clearance they come from the counter tables. Those counts would disclose hidden dead letters, so with limited
 clearance they are built from the visible rows among the newest thousand.
@@ -16,9 +16,10 @@ from harness.arguments.redaction import MASK
 from harness.db.database import Database
 from harness.failures.failure import Reason
 from harness.failures.reasons import CHECK_BEFORE_REPLAY
+from harness.maintenance.replay import check_reason
 from harness.ops.access.identity import Permission
-from harness.ops.access.scope import Scope
-from harness.ops.errors import NotFound
+from harness.ops.access.scope import Collaborator, Scope
+from harness.ops.errors import Forbidden, NotFound
 from harness.ops.jobs.reading import JobReader
 from harness.ops.letters.cause_queries import LONGEST_MESSAGE, STILL_FAILING, Cause, Causes, Retries, State
 from harness.ops.letters.message_samples import MessageSamples, Sampling, limit_to_tenant
@@ -26,6 +27,7 @@ from harness.ops.letters.reading import MAX_COUNT, DeadLetterReader
 from harness.ops.letters.retry_reading import RetryReader
 from harness.ops.records import Row
 from harness.schema.tables import SLOT
+from harness.store.audit import Action
 from harness.store.dead_letter_search import Filter
 from harness.store.store import Store
 
@@ -236,6 +238,40 @@ class CauseReader:
         stored = self._read_stored() if groups else {}
         causes = [_cause(stored[key], rows, keys) for key, rows in groups.items() if key in stored]
         return sorted(causes, key=lambda cause: ([*State].index(cause.state), -cause.open, -cause.id))
+
+
+class CauseTriage(Collaborator):
+    """Act on causes. `CauseReader` queries them."""
+
+    def add_note(self, cause_id: int, note: str) -> None:
+        """Add a note to a cause. Only identities that can read all of the author's tenants will see it."""
+        CauseReader(self.scope.narrowed(Permission.replay)).get(cause_id)
+        with self.scope.begin() as session:
+            author = self.actor
+            tenants = self.scope.tenants.names
+            self.store.get(Causes).add_note(session, self.service, cause_id, author, check_reason(note), tenants)
+
+    @property
+    def may_mute(self) -> bool:
+        """A cause's alert covers every tenant, including those that fail later, so muting it requires them all."""
+        return self.scope.identity.tenants_for(Permission.view, Permission.replay).names is None
+
+    def mute(self, cause_id: int, reason: str, seconds: float) -> None:
+        """Suppress a cause's alerts for `seconds`. 0 ends the mute."""
+        cause, reason = CauseReader(self.scope).get(cause_id), check_reason(reason)
+        if not self.may_mute:
+            raise Forbidden(Permission.replay, "for all tenants")
+        with self.scope.begin() as session:
+            if seconds:
+                self.store.get(Causes).mute(session, self.service, cause_id, self.actor, reason, seconds)
+            else:
+                self.store.get(Causes).unmute(session, self.service, cause_id)
+            self.scope.audit_action(session, Action.muted, reason, cause_id=cause_id, task=cause.task, seconds=seconds)
+
+    def update(self) -> None:
+        """Bring the cause counters up to date without waiting for the watch process."""
+        with self.scope.begin_with(self.store.get(Causes)) as session:
+            self.store.get(Causes).count(session, self.service)
 
 
 def _add_retries(causes: list[Cause], retries: dict[int, Retries]) -> list[Cause]:

@@ -21,7 +21,7 @@ from harness.ops.letters.causes import count_causes
 from harness.ops.metrics.health import check_health
 from harness.ops.periodic.overdue import run_if_overdue
 from harness.ops.periodic.tasks import MaintenanceTasks
-from harness.ops.watch_survey import WatchSurvey
+from harness.ops.watch import WatchSurvey
 from harness.transport.broadcasts import Broadcasts
 from harness.transport.feed import Feed
 from harness.transport.routing import Router

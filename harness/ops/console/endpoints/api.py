@@ -34,9 +34,9 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.queries import Requests
 from harness.ops.admin import Admin
 from harness.ops.console.access import CurrentAdmin
-from harness.ops.console.advice import name_keys
 from harness.ops.console.format import format_cursor, parse_cursor
-from harness.ops.console.responses import JSONResponse
+from harness.ops.console.summaries import name_keys
+from harness.ops.console.view import JSONResponse
 from harness.ops.console.views.system import run_checks
 from harness.ops.errors import NotFound
 from harness.ops.jobs.steer import Scheduled

@@ -14,7 +14,7 @@ from pydantic import Field
 from harness.ops.access.identity import Permission
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, Body, Id, Idempotent, Limit, QueryFilter, Text
-from harness.ops.console.responses import JSONResponse
+from harness.ops.console.view import JSONResponse
 from harness.ops.errors import NotFound
 from harness.ops.letters.bulk import MAX_BULK
 from harness.ops.letters.bulk_queries import BulkAct, BulkRequest

@@ -1,29 +1,48 @@
-"""API routes for waiting and running jobs, pauses and the beat schedule."""
+"""API routes for waiting and running jobs, workers, pauses, the beat schedule, limits, runs and trends."""
 
 from __future__ import annotations
 
 from functools import partial
 from typing import Annotated, Any, Literal
 
-from fastapi import APIRouter, Query, Response
+from fastapi import APIRouter, Depends, Query, Request, Response
 from fastapi.encoders import jsonable_encoder
 from pydantic import BaseModel, BeforeValidator, Field
 
 from harness.core.durations import coerce_duration
+from harness.features.history.search import Term
+from harness.features.history.values import RunFilter
+from harness.features.limits.values import Allowance
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Then
 from harness.ops.console.access import CurrentAdmin
-from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, Body, Idempotent, JobQuery, Text, When
+from harness.ops.console.endpoints.api import (
+    ANY_CASE,
+    ERRORS,
+    After,
+    Body,
+    Idempotent,
+    JobQuery,
+    Limit,
+    Text,
+    When,
+    _page,
+)
+from harness.ops.console.format import parse_cursor
 from harness.ops.jobs import steer
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
+from harness.ops.jobs.limits import LimitUse, build_allowance
 from harness.ops.jobs.remote import ActiveRun
 from harness.ops.jobs.rescheduling import Rescheduled
 from harness.ops.jobs.running import RunningJob
+from harness.ops.jobs.runs import RunRecord
+from harness.ops.jobs.trends import Period, Trend
 from harness.ops.jobs.workers import WorkerStatus
-from harness.ops.request import InvalidRequest
+from harness.ops.request import InvalidRequest, read_pair
 from harness.outcomes.status import Cancellation
 from harness.store.monitoring.run_counts import TaskStats
 from harness.store.pauses import RATE, Pause, What
+from harness.worker.reporting.runs import RunOutcome
 
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
 Seconds = Annotated[float, Field(gt=0, le=366 * 86_400, allow_inf_nan=False), BeforeValidator(coerce_duration)]
@@ -281,3 +300,120 @@ def run_entry(admin: CurrentAdmin, execute: Idempotent, given: RunEntry) -> Resp
     """The schedule itself is unchanged. Requires `platform`."""
     admin.require(Permission.view, Permission.steer, Permission.platform)
     return execute(partial(admin.system.run_scheduled, given.name, given.note), lambda job_id: _job_ids([job_id]), 200)
+
+
+class ResetKey(Body):
+    """One key of the limit `name`. Omit `key` for a limit that has none."""
+
+    name: Text
+    key: Text | None = None
+    note: Text | None = None
+
+
+class OverrideKey(ResetKey):
+    """Numbers that are not given come from the limit's definition. `rate` is a string such as `10/s`."""
+
+    note: Annotated[Text, Field(min_length=1)]
+    concurrency: Annotated[int, Field(strict=True)] | None = None
+    rate: Text | None = None
+    burst: Annotated[int, Field(strict=True)] | None = None
+
+
+class KeyAllowance(BaseModel):
+    """The numbers that now apply to a key."""
+
+    name: str
+    key: str | None
+    allowance: Allowance
+
+
+def _build_body(given: ResetKey, allowance: Allowance) -> dict[str, Any]:
+    body: dict[str, Any] = jsonable_encoder(KeyAllowance(name=given.name, key=given.key, allowance=allowance))
+    return body
+
+
+@router.get("/limits", summary="List limits and their use")
+def list_limits(
+    admin: CurrentAdmin,
+    name: Annotated[Text | None, Query(description="Only this limit.")] = None,
+    key: Annotated[Text | None, Query(description="Only this key.")] = None,
+    limit: Annotated[int, Query(ge=0, le=200, description="Maximum number of keys for each limit.")] = 20,
+) -> list[LimitUse]:
+    """Overridden keys come first, then the busiest. Requires `view_payload` and `platform`, at every level."""
+    return admin.limits.find(name, key=key, most=limit)
+
+
+@router.post("/limits/override", summary="Override one key of a limit", response_model=KeyAllowance)
+def override_limit(admin: CurrentAdmin, execute: Idempotent, given: OverrideKey) -> Response:
+    """Applies from the next start until it is reset. Requires `steer` and `platform`, at every level."""
+    admin.require_everything(Permission.steer)
+    numbers = build_allowance(given.concurrency, given.rate, given.burst)
+    call = partial(admin.limits.override, given.name, given.key, numbers, given.note)
+    return execute(call, partial(_build_body, given), 200)
+
+
+@router.post("/limits/reset", summary="Remove a key's override and end its hold", response_model=KeyAllowance)
+def reset_limit(admin: CurrentAdmin, execute: Idempotent, given: ResetKey) -> Response:
+    """Requires `steer` and `platform`, at every level."""
+    admin.require_everything(Permission.steer)
+    return execute(partial(admin.limits.reset, given.name, given.key, given.note), partial(_build_body, given), 200)
+
+
+def build_filter(
+    task: Annotated[Text | None, Query(description="Filter by task name.")] = None,
+    queue: Annotated[Text | None, Query(description="Filter by queue.")] = None,
+    worker: Annotated[Text | None, Query(description="Filter by worker.")] = None,
+    outcome: Annotated[RunOutcome | None, ANY_CASE, Query(description="Filter by outcome.")] = None,
+    tenant: Annotated[Text | None, Query(description="Filter by tenant.")] = None,
+    job_id: Annotated[Text | None, Query(description="The job ID.")] = None,
+    root_id: Annotated[Text | None, Query(description="This task and its descendants. Requires view_payload.")] = None,
+    since: Annotated[When | None, Query(description="Finished at or after this time.")] = None,
+    until: Annotated[When | None, Query(description="Finished before this time.")] = None,
+    q: Annotated[
+        Text | None,
+        Query(description="IDs, task names, values and `name=value`, which must all match. Requires view_payload."),
+    ] = None,
+    argument: Annotated[
+        list[Text] | None,
+        Query(description="`name:value`, the value in JSON or as plain text: `account_id:7`. Requires view_payload."),
+    ] = None,
+) -> RunFilter:
+    """Build a filter from the query parameters."""
+    return RunFilter(
+        job_id=job_id,
+        root_id=root_id,
+        task=task,
+        queue=queue,
+        worker=worker,
+        outcome=outcome,
+        tenant=tenant,
+        since=since,
+        until=until,
+        arguments=tuple(Term.parse(*read_pair(each, ":")) for each in argument or ()),
+        words=q,
+    )
+
+
+@router.get("/runs", summary="List recorded runs, newest first")
+def list_runs(
+    request: Request,
+    response: Response,
+    admin: CurrentAdmin,
+    which: Annotated[RunFilter, Depends(build_filter)],
+    limit: Limit = 50,
+    after: After = None,
+) -> list[RunRecord]:
+    """Requires `harness_history`. A run without a record may still have happened. Reading arguments is audited."""
+    found = admin.runs.find(which, limit=limit + 1, before=parse_cursor(after))
+    return _page(request, response, found, limit, lambda run: run.cursor)
+
+
+@router.get("/trends", summary="Get the throughput, depth, waits and durations over time")
+def read_trend(
+    admin: CurrentAdmin,
+    period: Annotated[Period, ANY_CASE, Query(description="How far back to go.")] = Period.hour,
+    task: Annotated[Text | None, Query(description="Only this task.")] = None,
+    queue: Annotated[Text | None, Query(description="Only this queue.")] = None,
+) -> Trend:
+    """Covers one task, one queue or the service. It spans tenants, so it needs `platform` and the highest clearance."""
+    return admin.trends.get(period, task=task, queue=queue)

@@ -17,10 +17,9 @@ from harness.failures.failure import Reason
 from harness.ops.alerts.alert import NO_WORKER
 from harness.ops.alerts.alerter import ALERTING
 from harness.ops.alerts.explanations import is_named
-from harness.ops.console.format import build_url, truncate
+from harness.ops.console.format import BARS, build_url, truncate
 from harness.ops.console.summaries import StatusLabel, get_cause_status, is_urgent
 from harness.ops.console.view import Rendering, View
-from harness.ops.console.views.activity import build_activity
 from harness.ops.console.views.letters import advise, first_line, get_title
 from harness.ops.console.views.waits import format_count, get_error
 from harness.ops.jobs.workers import WorkerStatus
@@ -114,6 +113,15 @@ def overview(view: View) -> Rendering:
     named = {act.cause_id for act in replays} - {None}
     model["causes"] = {each.id: get_title(each) for each in view.causes.find(ids=named)} if named else {}
     return Rendering("overview.html", model, "overview")
+
+
+def build_activity(view: View) -> dict[str, Any]:
+    """Return the template's model. Service-wide figures are None for a user who cannot see every job."""
+    system = view.reader.system
+    model: dict[str, Any] = {"workers": view.reader.fleet.find(), "running": view.reader.running.find(with_silent=True)}
+    if not view.reader.sees_everything:
+        return model | {"queues": None, "throughput": None}
+    return model | {"queues": system.queue_states(system.workers()), "throughput": system.throughput(BARS)}
 
 
 def _find_failures(view: View, *, muted: bool) -> list[Cause]:

@@ -19,8 +19,8 @@ from harness.ops.jobs.runs import (
     SEARCH_SYNTAX,
     RunRecord,
     explain_unrecorded,
+    explain_withheld,
 )
-from harness.ops.jobs.withheld import explain_withheld
 from harness.ops.request import read_past_time
 from harness.schema.tables import PageCursor
 from harness.worker.reporting.queues import get_queue_names

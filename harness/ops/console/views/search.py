@@ -12,9 +12,15 @@ from harness.ops.console.views.letters import build_rows
 from harness.ops.console.views.runs import search_runs
 from harness.ops.console.views.waits import describe_waiting
 from harness.ops.jobs.lookup import TaskLookup
-from harness.ops.jobs.runs import MAY_HAVE_RUN, NO_RECORD, SEARCH_SYNTAX, RunRecord, explain_unrecorded
+from harness.ops.jobs.runs import (
+    MAY_HAVE_RUN,
+    NO_RECORD,
+    SEARCH_SYNTAX,
+    RunRecord,
+    explain_unrecorded,
+    explain_withheld,
+)
 from harness.ops.jobs.unfinished import UnfinishedTask
-from harness.ops.jobs.withheld import explain_withheld
 from harness.schema.tables import PageCursor
 from harness.settings import Settings
 

@@ -1,18 +1,13 @@
-"""The trends page of the service, a queue or a task, and the API route with the same figures."""
+"""The trends page of the service, a queue or a task."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Any
 
-from fastapi import APIRouter, Query
-
-from harness.ops.console.access import CurrentAdmin
-from harness.ops.console.endpoints.api import ANY_CASE, ERRORS, Text
 from harness.ops.console.view import Rendering, View
 from harness.ops.console.views import charts
-from harness.ops.jobs.trends import Period, Trend
+from harness.ops.jobs.trends import Period
 
-router = APIRouter(prefix="/api/v1", responses=ERRORS)
 #: What one point of each period's charts covers.
 INTERVALS = {Period.hour: "minute", Period.day: "half hour", Period.week: "two hours"}
 
@@ -36,14 +31,3 @@ def trends(view: View) -> Rendering:
         "duration": charts.draw_percentiles([point.duration for point in points]),
     }
     return Rendering("trends.html", model, "trends")
-
-
-@router.get("/trends", summary="Get the throughput, depth, waits and durations over time")
-def read_trend(
-    admin: CurrentAdmin,
-    period: Annotated[Period, ANY_CASE, Query(description="How far back to go.")] = Period.hour,
-    task: Annotated[Text | None, Query(description="Only this task.")] = None,
-    queue: Annotated[Text | None, Query(description="Only this queue.")] = None,
-) -> Trend:
-    """Covers one task, one queue or the service. It spans tenants, so it needs `platform` and the highest clearance."""
-    return admin.trends.get(period, task=task, queue=queue)

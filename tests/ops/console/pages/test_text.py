@@ -17,7 +17,6 @@ from harness.core.text import pluralize
 from harness.failures.failure import Reason
 from harness.failures.reasons import ADVICE, tracked_consumer
 from harness.ops.cache import EVERY, QueryCache
-from harness.ops.console.advice import name_fields
 from harness.ops.console.format import (
     TimeFormatter,
     arguments,
@@ -34,6 +33,7 @@ from harness.ops.console.summaries import (
     describe_job,
     get_cause_status,
     get_letter_status,
+    name_fields,
     summarize_cause,
     summarize_letter,
 )
