@@ -281,7 +281,7 @@ router = APIRouter(include_in_schema=False)
 def show_sign_in(request: Request, link: str = "", back: str = "") -> Response:
     """Show the sign-in form, or follow a one-time link."""
     if not link:
-        root = _root(request).rstrip("/")
+        root = get_root(request)
         text = "Enter your access token."
         return HTMLResponse(plain_page(root, "Sign in", text, back=back))
     access: Access = request.app.state.access
@@ -298,14 +298,14 @@ def sign_in(request: Request, token: Annotated[str, Form()], back: Annotated[str
 def sign_out(request: Request) -> Response:
     access: Access = request.app.state.access
     access.sign_out(request)
-    response = RedirectResponse(_root(request) + "sign-in", status_code=303)
-    response.delete_cookie(access.cookie, path=_root(request))
+    response = RedirectResponse(f"{get_root(request)}/sign-in", status_code=303)
+    response.delete_cookie(access.cookie, path=f"{get_root(request)}/")
     return response
 
 
 def find_return_url(request: Request, back: str) -> str:
     """Return `back` if it is the address of one of the console's pages, and otherwise that of the overview."""
-    root = _root(request)
+    root = f"{get_root(request)}/"
     path = back.partition("?")[0]
     is_page = path.startswith(root) and any(page.fullmatch(path[len(root) - 1 :]) for page in request.app.state.pages)
     return back if is_page and back.isprintable() else root
@@ -320,7 +320,7 @@ def _with_session(request: Request, secret: str, back: str) -> Response:
         access.cookie,
         secret,
         max_age=int(SESSION),
-        path=_root(request),
+        path=f"{get_root(request)}/",
         secure=not is_local,
         httponly=True,
         samesite="lax",
@@ -328,6 +328,6 @@ def _with_session(request: Request, secret: str, back: str) -> Response:
     return response
 
 
-def _root(request: Request) -> str:
-    """Return the console's mount path, with a trailing slash."""
-    return str(request.scope.get("root_path", "")).rstrip("/") + "/"
+def get_root(request: Request) -> str:
+    """Return the console's mount path, without a trailing slash."""
+    return str(request.scope.get("root_path", "")).rstrip("/")

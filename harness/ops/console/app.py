@@ -188,7 +188,7 @@ def handle_error(request: Request, error: Exception) -> Response:
 
 def _build_sign_in_url(request: Request) -> str:
     """Return the address of the sign-in form, which leads back to the requested page."""
-    root = str(request.scope.get("root_path", "")).rstrip("/")
+    root = access.get_root(request)
     path = request.url.path.removeprefix(root)
     back = f"{root}{path}?{request.url.query}".rstrip("?")
     return build_url(f"{root}/sign-in", back=None if back in (root, f"{root}/") else back)
@@ -208,7 +208,7 @@ def error_response(
         return JSONResponse(body, status, headers, media_type="application/problem+json")
     again = RETRY_AFTER if status == 503 and request.method == "GET" else 0
     page = plain_page(
-        str(request.scope.get("root_path", "")).rstrip("/"),
+        access.get_root(request),
         title,
         detail,
         again=again,

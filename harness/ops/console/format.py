@@ -162,10 +162,10 @@ def arguments(payload: Any) -> list[tuple[str, Any]]:
     return [] if payload is None else [("message", payload)]
 
 
-def in_one_line(payload: Any, longest: int = 120) -> str:
+def in_one_line(payload: Any) -> str:
     """Format arguments on one line: `account_id 4711, points 50`."""
     parts = (f"{name} {value if isinstance(value, str) else value_text(value)}" for name, value in arguments(payload))
-    return truncate(", ".join(parts), longest)
+    return truncate(", ".join(parts), 120)
 
 
 def truncate(text: str, longest: int) -> str:

@@ -23,7 +23,7 @@ from harness.core.errors import InvalidPayload, Refused, UsageError
 from harness.core.text import clean
 from harness.ops.access.queries import Requests
 from harness.ops.admin import Admin
-from harness.ops.console.access import SCRIPT_HEADER, CurrentAdmin, find_return_url
+from harness.ops.console.access import SCRIPT_HEADER, CurrentAdmin, find_return_url, get_root
 from harness.ops.console.format import TimeFormatter, parse_zone
 from harness.ops.console.view import HTMLResponse, Notice, Rendering, View
 from harness.ops.console.views import forms, inbox, jobs, letters, limits, overview, system, trends, workers
@@ -92,7 +92,7 @@ def page_at(path: str) -> Callable[[View], Rendering]:
 
 def build_view(request: Request, reader: Admin) -> View:
     """Build the view for a request."""
-    root = str(request.scope.get("root_path", "")).rstrip("/")
+    root = get_root(request)
     cookies = request.cookies
     theme = cookies.get("harness_theme", "")
     return View(
@@ -227,7 +227,7 @@ def _save_preference(
     name: str, values: tuple[str, ...], request: Request, reader: CurrentAdmin, form: Sent
 ) -> Response:
     """Store a preference in a cookie and redirect back."""
-    root = str(request.scope.get("root_path", "")).rstrip("/")
+    root = get_root(request)
     response = RedirectResponse(find_return_url(request, str(form.get("back", ""))), status_code=303)
     if (value := str(form.get(name, ""))) in values:
         response.set_cookie(f"harness_{name}", value, max_age=YEAR, path=f"{root}/", samesite="lax", httponly=True)

@@ -16,7 +16,6 @@ from harness.maintenance.replay import check_reason
 from harness.ops.access.identity import Identity, Permission
 from harness.ops.access.scope import Collaborator, Scope, Then, noop
 from harness.ops.errors import Forbidden, NotFound, requiring_audit
-from harness.ops.jobs import steer
 from harness.ops.jobs.cancel import cancel_job, cancel_unless_started, cancel_waiting
 from harness.ops.jobs.rescheduling import Rescheduled, reschedule
 from harness.ops.jobs.running import RunningJobs
@@ -25,6 +24,7 @@ from harness.ops.request import Selection
 from harness.outcomes.outcome import Dead
 from harness.outcomes.status import Cancellation
 from harness.runtime import is_job
+from harness.store.audit import Action
 from harness.store.enqueue import Enqueued
 from harness.store.inbox import outside_consumer
 from harness.store.waiting import JobFilter
@@ -162,8 +162,7 @@ class JobSteering(Collaborator):
         answer: Cancellation | None
         if not runs:
             self._authorize_jobs([job_id], task)
-        if len(tasks) > 1:
-            raise Refused(f"Several tasks have a job {job_id!r}. Specify one: {', '.join(map(repr, tasks))}.")
+        _reject_shared_id(job_id, tasks)
         if any(row["consumer"].startswith(outside_consumer(self.service, "")) for row in rows):
             self.cancel(job_id, reason, task=task)
             answer = Cancellation.cancelled
@@ -182,8 +181,7 @@ class JobSteering(Collaborator):
         """Like `stop`, but end the process of a running job or plain task. Raises Refused if its pool cannot."""
         scope, reason = self.scope.narrowed(Permission.view, Permission.steer), check_reason(reason)
         runs = RunningJobs(scope).find(job_id=job_id, task=task)
-        if len(tasks := sorted({run.task for run in runs})) > 1:
-            raise Refused(f"Several tasks have a job {job_id!r}. Specify one: {', '.join(map(repr, tasks))}.")
+        _reject_shared_id(job_id, sorted({run.task for run in runs}))
         answer: Cancellation | None
         if runs and not runs[0].is_job:
             # Celery revokes by ID alone.
@@ -205,7 +203,12 @@ class JobSteering(Collaborator):
     def resend(self, queue: str | None = None) -> list[str]:
         """Publish sent jobs again after the broker lost its messages, and return their IDs."""
         self.scope.require_everything(Permission.steer)
-        return steer.resend(self.harness, self.actor, queue=queue)
+        entry: dict[str, Any] = {"service": self.service, "actor": self.actor, "reason": "resend"}
+        with self.harness.database.begin(Action.run_now) as session:
+            rows = self.store.inbox.expire_leases(session, self.service, queue)
+            for row in rows:
+                self.store.audit.write(session, action=Action.run_now, **entry, **row._mapping)
+        return [row.job_id for row in rows]
 
     def _authorize_jobs(self, job_ids: Sequence[str] | None, task: str | None) -> dict[str, Any]:
         """Check that each ID names one tenant's job, and return the options that confine the write to it."""
@@ -222,6 +225,11 @@ class JobSteering(Collaborator):
                     tasks = ", ".join(sorted(repr(row["task"]) for row in rows))
                     raise Refused(f"Several tenants have a job {job_id!r}. Specify its task: {tasks}.")
         return {"task": task, "tenants": scope.tenants}
+
+
+def _reject_shared_id(job_id: str, tasks: Sequence[str]) -> None:
+    if len(tasks) > 1:
+        raise Refused(f"Several tasks have a job {job_id!r}. Specify one: {', '.join(map(repr, tasks))}.")
 
 
 def _check_future(until: datetime | float | None) -> None:

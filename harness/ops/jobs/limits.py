@@ -8,13 +8,14 @@ from datetime import datetime
 
 from sqlalchemy.orm import Session
 
-from harness.core.errors import ReasonMissing, Refused, UsageError
+from harness.core.errors import Refused, UsageError
 from harness.core.text import bounded
 from harness.db.dbapi.direct import DirectSql
 from harness.delivery.types import JobSpec
 from harness.features.limits.queries import LimitKeys, Override, build_key_name
 from harness.features.limits.step import collect_limits
 from harness.features.limits.values import Allowance, Limit
+from harness.maintenance.replay import check_reason
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import Forbidden, requiring_audit
@@ -147,8 +148,7 @@ class Limiting(Collaborator):
             allowance = _check_override(limit, key, numbers)
             if key is not None and key != key.strip() and not self._is_in_use(session, name, key):
                 raise UsageError(f"The key {key!r} starts or ends with whitespace, and no job uses it. Remove that.")
-            if not (reason := bounded(reason.strip(), 1000)):
-                raise ReasonMissing("A reason is required to override a limit.")
+            reason = bounded(check_reason(reason), 1000)
             stored = _get_stored_name(name, key)
             self.store.get(LimitKeys).set_override(session, self.service, stored, numbers, self.actor, reason)
             self._apply(session, stored, allowance)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from sqlalchemy.orm import Session
 
@@ -17,6 +18,7 @@ from harness.jobs.masking import Masker, get_signature, has_error_text
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_dead_letter, mask_inbox_row
 from harness.ops.access.scope import Collaborator
+from harness.ops.cache import GRACE
 from harness.ops.errors import NotFound
 from harness.ops.jobs.running import RunningJob, RunningJobs
 from harness.ops.jobs.search import WaitingSearch
@@ -47,6 +49,8 @@ MAX_STEERING = 20
 _MAY_RUN = (HistoryState.sent, HistoryState.claimed, HistoryState.running, HistoryState.cancelled)
 _OF_KEY = "other jobs of its key"
 _PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
+
+T = TypeVar("T")
 
 
 class JobReader(Collaborator):
@@ -204,22 +208,6 @@ class JobReader(Collaborator):
                 self.scope.audit_list(session, "job_ids", ((row["tenant"], row["job_id"]) for row in rows))
         return [self._waiting(row, payload=payload) | {"cursor": row["cursor"]} for row in rows]
 
-    def inbox(
-        self,
-        *,
-        limit: int = 50,
-        after: PageCursor | None = None,
-        payload: bool = True,
-        job_id: str | None = None,
-        kind: str | None = None,
-        **which: Any,
-    ) -> list[dict[str, Any]]:
-        """Like `find`, with the filter's fields as arguments."""
-        if kind is not None and kind not in list(Wait):
-            return []
-        chosen = JobFilter((Wait(kind),) if kind else (), job_ids=None if job_id is None else (job_id,), **which)
-        return self.find(chosen, limit=limit, after=after, payload=payload)
-
     def in_order(self, ordering_key: str, *, limit: int = 50) -> list[dict[str, Any]]:
         """Return the first waiting jobs of an ordering key in the order in which they will run, without arguments."""
         scope = self.scope.narrowed(Permission.view, Permission.view_payload)
@@ -259,44 +247,30 @@ class JobReader(Collaborator):
         return [row if self.scope.may(Permission.view_payload, row["tenant"]) else row | hidden for row in rows]
 
     def count_waiting(self) -> dict[str, WaitCount]:
-        """Count waiting jobs by `Wait`. Empty with limited clearance, as counts would disclose hidden jobs."""
-        self.scope.require(Permission.view)
-
-        def count() -> dict[str, WaitCount]:
-            with self.scope.begin() as session:
-                return self.store.waiting.count(session, self.service, self.scope.tenants)
-
-        return self.scope.cached(count, "waits") if self.scope.sees_all_levels else {}
+        """Count waiting jobs by `Wait`."""
+        return self._count(self.store.waiting.count, "waits") or {}
 
     def count_by_task(self, kind: Wait) -> Sequence[Any]:
-        """Count the jobs with one kind of wait by task, most first. Empty with limited clearance."""
-        self.scope.require(Permission.view)
-
-        def count() -> Sequence[Any]:
-            with self.scope.begin() as session:
-                return self.store.waiting.count_by_task(session, self.service, kind, self.scope.tenants)
-
-        return self.scope.cached(count, "tasks", kind, grace=30.0) if self.scope.sees_all_levels else []
+        """Count the jobs with one kind of wait by task, most first."""
+        return self._count(partial(self.store.waiting.count_by_task, kind=kind), "tasks", kind, grace=30.0) or []
 
     def count_retries(self) -> Sequence[Any]:
         """Like `count_by_task`, for the jobs that have failed and wait for their backoff or behind other work."""
-        self.scope.require(Permission.view)
-
-        def count() -> Sequence[Any]:
-            with self.scope.begin() as session:
-                return self.store.waiting.count_retries(session, self.service, self.scope.tenants)
-
-        return self.scope.cached(count, "retries", grace=30.0) if self.scope.sees_all_levels else []
+        return self._count(self.store.waiting.count_retries, "retries", grace=30.0) or []
 
     def count_late(self) -> tuple[int, float]:
         """Count the jobs that the relay should have published, and return that with the longest delay in seconds."""
+        return self._count(partial(self.store.waiting.count_late, caps=get_caps(self.harness)), "late") or (0, 0.0)
+
+    def _count(self, query: Callable[..., T], *key: Hashable, grace: float = GRACE) -> T | None:
+        """Run a query through the cache. Return None with limited clearance, as counts would disclose hidden jobs."""
         self.scope.require(Permission.view)
 
-        def count() -> tuple[int, float]:
+        def count() -> T:
             with self.scope.begin() as session:
-                return self.store.waiting.count_late(session, self.service, self.scope.tenants, get_caps(self.harness))
+                return query(session, self.service, tenants=self.scope.tenants)
 
-        return self.scope.cached(count, "late") if self.scope.sees_all_levels else (0, 0.0)
+        return self.scope.cached(count, *key, grace=grace) if self.scope.sees_all_levels else None
 
     def received(self, source: str | None, since: timedelta, limit: int) -> Sequence[Any]:
         """Return the records of messages that sources have ingested."""

@@ -216,31 +216,6 @@ def run_now(
     return _reschedule(harness, which, None, actor, reason, then)
 
 
-def resend(harness: Runtime, actor: str, *, queue: str | None = None) -> list[str]:
-    """Make published jobs due again, so that the relay resends the messages that a broker has lost.
-
-    Args:
-        harness: The service's harness.
-        actor: The operator, for the audit log.
-        queue: Limits it to one queue.
-
-    Returns:
-        The IDs of the jobs that are due again.
-
-    Raises:
-        DatabaseUnavailable: PostgreSQL is unavailable.
-    """
-    service = harness.settings.service
-    store = harness.store
-    with harness.database.begin(Action.run_now) as session:
-        rows = store.inbox.expire_leases(session, service, queue)
-        for row in rows:
-            store.audit.write(
-                session, service=service, actor=actor, action=Action.run_now, reason="resend", **row._mapping
-            )
-    return [row.job_id for row in rows]
-
-
 def postpone(
     harness: Runtime,
     job_ids: Sequence[str],

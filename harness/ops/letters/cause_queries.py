@@ -27,6 +27,8 @@ _IN_DOUBT = ", ".join(f"'{reason}'" for reason in CHECK_BEFORE_REPLAY)
 STILL_FAILING = 600
 #: Maximum blocking dead letters to count.
 MOST_BLOCKING = 10_000
+#: Maximum number of tenants that are listed for a cause.
+MAX_AFFECTED = 20
 #: Retention of failure counts.
 KEPT = timedelta(days=14)
 #: Bytes of the latest error message that a cause stores.
@@ -252,15 +254,15 @@ class Causes:
         return bars
 
     def affected(
-        self, session: Session, cause_id: int, tenants: Iterable[str | None] | None = None, most: int = 20
+        self, session: Session, cause_id: int, tenants: Iterable[str | None] | None = None
     ) -> list[tuple[str | None, int]]:
         """Count a cause's open dead letters per tenant, largest first."""
         query = f"""
             SELECT nullif(tenant, '') AS tenant, pending + replaying AS open FROM {self._names["tenants"]}
             WHERE cause_id = :id AND pending + replaying > 0
               AND (CAST(:tenants AS text[]) IS NULL OR tenant = ANY(CAST(:tenants AS text[])))
-            ORDER BY open DESC, tenant LIMIT :most"""
-        values = {"id": cause_id, "tenants": _tenants(tenants), "most": most}
+            ORDER BY open DESC, tenant LIMIT {MAX_AFFECTED}"""
+        values = {"id": cause_id, "tenants": _tenants(tenants)}
         return [(row.tenant, row.open) for row in session.execute(text(query), values)]
 
     def names(self, session: Session, service: str, tenants: Iterable[str | None] | None = None) -> Sequence[Row[Any]]:

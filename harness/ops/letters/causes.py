@@ -128,9 +128,8 @@ class CauseReader:
 
     def names(self) -> tuple[list[str], list[str], int]:
         """Return the tasks and tenants that have dead letters, and the number of open ones."""
-        if self._known is not None:
-            return self._known
-        self._known = self.scope.cached(self._find_names, "names")
+        if self._known is None:
+            self._known = self.scope.cached(self._find_names, "names")
         return self._known
 
     def _find_names(self) -> tuple[list[str], list[str], int]:

@@ -6,13 +6,14 @@ Rows of other tenants and rows above the identity's clearance are omitted. Argum
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final, cast
 
 from pydantic import TypeAdapter, ValidationError
-from sqlalchemy import select
+from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from harness.arguments.attached import Attached
@@ -24,9 +25,9 @@ from harness.failures.failure_records import FailureRecord, PartialFailure
 from harness.failures.reasons import (
     CHORD_WARNING,
     FAILED_CHORD,
-    REPLAY_WARNING,
     STALL_WARNING,
     VANISHED,
+    Advice,
     advice_for,
     count_attempts,
     get_replay_warning,
@@ -40,9 +41,8 @@ from harness.ops.errors import NotFound
 from harness.ops.letters.edit import Form, build_form
 from harness.ops.letters.large_messages import search_messages, with_every_argument
 from harness.ops.letters.queues import ReplayQueues, find_queues
-from harness.ops.letters.time_limits import has_raised_limits
 from harness.ops.records import Details, ErrorGroup, Page, Row
-from harness.runtime import is_job
+from harness.runtime import Runtime, is_job
 from harness.store.audit import Action
 from harness.store.dead_letter_search import Filter, Summary
 from harness.store.dead_letters import DeadLetter
@@ -57,6 +57,8 @@ MAX_ERROR_GROUPS = 20
 SEARCH_SAMPLE = 20
 #: The matches of a search for arguments that are in memory at a time.
 SCAN_BATCH = 100
+#: Celery's header of the hard and the soft limit. PostgreSQL cannot parse all stored headers, which may contain NUL.
+_TIME_LIMITS = r'"timelimit": ?(\[(?:null|[0-9.e+-]+), ?(?:null|[0-9.e+-]+)\])'
 
 
 class DeadLetterReader(Collaborator):
@@ -213,15 +215,7 @@ class DeadLetterReader(Collaborator):
             row = replace(row, arguments=letter.payload, masked_arguments=[], error_message=letter.error_message)
         return Details(
             row,
-            advice_for(
-                letter.reason,
-                letter.consumer,
-                atomic=self.harness.is_atomic(letter.task),
-                external=self.harness.is_external(letter.task),
-                job_id=letter.job_id,
-                fingerprint=letter.fingerprint,
-                failures=stored.failures,
-            ),
+            advise_on(self.harness, stored),
             letter.traceback if readable else "",
             [failure if readable else _without_error(failure) for failure in letter.failures],
             letter.lineage,
@@ -293,35 +287,35 @@ class DeadLetterReader(Collaborator):
 
             return [(each.id, each.replays) for each in scope.scan(session, fetch, scope.visible, limit)]
 
-    def has_tracked(self, ids: Sequence[int]) -> bool:
-        """Return whether any of these dead letters belongs to a tracked task, whose replay may repeat its writes."""
-        return REPLAY_WARNING in self.get_replay_warning(ids)
+    def _read_distinct(self, ids: Sequence[int], *columns: Any, **which: Any) -> Sequence[Any]:
+        """Return the distinct values that these dead letters have in some columns. `which` narrows the filter."""
+        if not ids:
+            return []
+        selected = Filter(ids=tuple(ids), tenants=self.scope.tenants, **which)
+        query = select(*columns).where(*selected.terms(self.store.dead_letters.table, self.service)).distinct()
+        with self.scope.begin() as session:
+            return session.execute(query).all()
 
     def reject_finished(self, ids: Sequence[int]) -> None:
         """Raise NotConfirmed if the task of any of these open dead letters swallowed its error and returned."""
         t = self.store.dead_letters.table
-        which = Filter(ids=tuple(ids), reason=Reason.swallowed, unresolved=True, tenants=self.scope.tenants)
-        with self.scope.begin() as session:
-            if ids and (found := session.scalars(select(t.c.id).where(*which.terms(t, self.service))).all()):
-                raise build_not_confirmed(sorted(found))
+        if found := self._read_distinct(ids, t.c.id, reason=Reason.swallowed, unresolved=True):
+            raise build_not_confirmed(sorted(row.id for row in found))
 
     def get_replay_warning(self, ids: Sequence[int]) -> str:
         """Return a warning if a replay of any of these dead letters may repeat work or leaves a chord failed."""
-        if not ids:
-            return ""
         t = self.store.dead_letters.table
-        terms = Filter(ids=tuple(ids), tenants=self.scope.tenants).terms(t, self.service)
-        with self.scope.begin() as session:
-            in_chord = t.c.failures.contains([{FAILED_CHORD: True}]).label("in_chord")
-            may_run = (t.c.error_type == VANISHED).label("may_run")
-            rows = session.execute(select(t.c.consumer, t.c.task, in_chord, may_run).where(*terms).distinct()).all()
-        warning = self.build_warning(rows)
+        in_chord = t.c.failures.contains([{FAILED_CHORD: True}]).label("in_chord")
+        may_run = (t.c.error_type == VANISHED).label("may_run")
+        rows = self._read_distinct(ids, t.c.consumer, t.c.task, in_chord, may_run)
+        warnings = {get_replay_warning(row.consumer, atomic=self.harness.is_atomic(row.task)) for row in rows}
+        warning = " ".join(sorted(warnings - {""}))
         if any(row.may_run for row in rows):
             warning = f"{warning} {STALL_WARNING}"
         return f"{warning} {CHORD_WARNING}" if any(row.in_chord for row in rows) else warning
 
     def find_queues(self, ids: Sequence[int], to_queue: str | None = None) -> ReplayQueues:
-        """Return the queues to which a replay would send these dead letters."""
+        """Return the queues to which a replay would send the open ones of these dead letters."""
         if not ids:
             return ReplayQueues()
         which = Filter(ids=tuple(ids), tenants=self.scope.tenants)
@@ -330,10 +324,25 @@ class DeadLetterReader(Collaborator):
 
     def list_reasons(self, ids: Sequence[int]) -> set[str]:
         """Return the distinct reasons of these dead letters."""
+        return {row.reason for row in self._read_distinct(ids, self.store.dead_letters.table.c.reason)}
+
+    def has_raised_limits(self, ids: Sequence[int]) -> bool:
+        """Return whether clearing the stored time limits gives some of these dead letters more time, and none less.
+
+        A stored limit that its task does not declare counts as shortened, since clearing it could leave none.
+        """
         t = self.store.dead_letters.table
-        terms = Filter(ids=tuple(ids), tenants=self.scope.tenants).terms(t, self.service)
-        with self.scope.begin() as session:
-            return {*session.scalars(select(t.c.reason).where(*terms).distinct())} if ids else set()
+        header = func.substring(func.encode(t.c.headers, "escape"), _TIME_LIMITS)
+        is_raised = False
+        for name, limits in self._read_distinct(ids, t.c.task, header, unresolved=True):
+            for option, stored in zip(("time_limit", "soft_time_limit"), json.loads(limits or "[]"), strict=False):
+                if not stored:
+                    continue
+                declared = getattr(self.harness.app.tasks.get(name), option, None)
+                if not isinstance(declared, int | float) or declared < stored:
+                    return False
+                is_raised |= declared > stored
+        return is_raised
 
     def find_successions(self, rows: Iterable[Row]) -> dict[int, str]:
         """Return `edited` or `superseded` for each of these dead letters that was closed in favour of another."""
@@ -343,19 +352,6 @@ class DeadLetterReader(Collaborator):
         with self.scope.begin() as session:
             entries = self.store.audit.find(session, self.service, limit=len(ids), **which)
         return {entry["letter_id"]: entry["action"] for entry in entries}
-
-    def has_raised_limits(self, ids: Sequence[int]) -> bool:
-        """Return whether clearing the stored time limits gives some of these dead letters more time, and none less."""
-        if not ids:
-            return False
-        which = Filter(ids=tuple(ids), unresolved=True, tenants=self.scope.tenants)
-        with self.scope.begin() as session:
-            return has_raised_limits(session, self.store, self.service, which, self.harness.app.tasks)
-
-    def build_warning(self, rows: Iterable[Any]) -> str:
-        """Return a warning if a replay may repeat writes, for rows that have a `consumer` and a `task`."""
-        warnings = {get_replay_warning(row.consumer, atomic=self.harness.is_atomic(row.task)) for row in rows}
-        return " ".join(sorted(warnings - {""}))
 
     def distinct_errors(self, ids: Sequence[int]) -> list[ErrorGroup]:
         """Group dead letters that `select_pending` returned by their error, most frequent first."""
@@ -462,6 +458,19 @@ class DeadLetterReader(Collaborator):
             masker.arguments if readable and payload else None,
             masker.masked_arguments if readable else [],
         )
+
+
+def advise_on(harness: Runtime, letter: DeadLetter) -> Advice:
+    """Return the advice for a dead letter, given the options that its job has now."""
+    return advice_for(
+        letter.reason,
+        letter.consumer,
+        atomic=harness.is_atomic(letter.task),
+        external=harness.is_external(letter.task),
+        job_id=letter.job_id,
+        fingerprint=letter.fingerprint,
+        failures=letter.failures,
+    )
 
 
 def _without_error(failure: FailureRecord) -> PartialFailure:

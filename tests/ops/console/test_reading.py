@@ -16,6 +16,7 @@ from harness.ops.errors import Forbidden, NotFound
 from harness.ops.letters import reading as reading
 from harness.ops.letters.causes import CauseReader, count_causes
 from harness.store.dead_letter_search import Filter
+from harness.store.waiting import JobFilter
 from tests.ops.console.conftest import EVERYTHING, Console
 from tests.rigs.dead_letters import SERVICE, Place
 
@@ -61,9 +62,9 @@ def test_jobs_inbox_keys_and_audit_are_tenant_scoped(console: Console, place: Pl
     assert [row["letter_id"] for row in mine.jobs.blocked_keys()] == [letter]
     mine.letters.get(letter)
     assert [row["action"] for row in mine.audit_log.find()] == ["viewed", "viewed"]  # the job, then the dead letter
-    assert mine.jobs.inbox() == []
+    assert mine.jobs.find(JobFilter()) == []
 
-    assert [row["job_id"] for row in theirs.jobs.inbox()] == ["free"]
+    assert [row["job_id"] for row in theirs.jobs.find(JobFilter())] == ["free"]
     assert theirs.jobs.blocked_keys() == []
     assert [row["details"] for row in theirs.audit_log.find()] == [{"job_ids": ["free"]}]
     for reader, job_id in ((theirs, "a"), (mine, "free"), (mine, "never was")):
@@ -85,7 +86,7 @@ def test_user_content_requires_view_payload(console: Console, place: Place) -> N
         reader.letters.find(Filter()),
         reader.letters.get(letter),
         CauseReader(reader).find(),
-        reader.jobs.inbox(),
+        reader.jobs.find(JobFilter()),
         reader.jobs.blocked_keys(),
     ):
         assert secret not in repr(shown)

@@ -1,6 +1,7 @@
 """The `audit` commands."""
 
 import json
+import re
 import sys
 from textwrap import indent
 from typing import Any
@@ -15,6 +16,7 @@ from harness.ops.audit.seals import BEGIN
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     FAILED,
+    Parsed,
     actor_option,
     choice,
     current_admin,
@@ -35,18 +37,12 @@ from harness.ops.records import to_public_entry
 from harness.store.audit import Action
 
 
-class Hash(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
-    """A head of the chain: 64 hexadecimal digits."""
-
-    name = "hash"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        found = str(value).strip().lower()
-        if len(found) != 64 or set(found) - set("0123456789abcdef"):
-            self.fail(
-                f"{value!r} is not a chain head, which has 64 hexadecimal digits: see the log, 'audit log: sealed'."
-            )
-        return found
+def _parse_head(text: str) -> str:
+    if not re.fullmatch("[0-9a-f]{64}", head := text.strip().lower()):
+        raise ValueError(
+            f"{text!r} is not a chain head, which has 64 hexadecimal digits: see the log, 'audit log: sealed'."
+        )
+    return head
 
 
 @click.group("audit", epilog=EXIT_CODES)
@@ -153,7 +149,7 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
 @click.option(
     "--head",
     "heads",
-    type=Hash(),
+    type=Parsed("hash", _parse_head),
     multiple=True,
     help="A chain head that you saved or found in a worker's log. Verification fails if the chain lacks it.",
 )

@@ -9,8 +9,9 @@ from harness.arguments.numbers import parse_json
 from harness.core.durations import parse_time
 from harness.core.quoting import quote
 from harness.ops.cli.terminal import (
+    DURATION,
     EXIT_CODES,
-    Duration,
+    Parsed,
     current_admin,
     fail,
     json_option,
@@ -20,35 +21,33 @@ from harness.ops.cli.terminal import (
 )
 
 
-class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
-    """A JSON value of one type."""
+def _json_type(kind: type, name: str) -> Parsed:
+    """Return the parameter type of a JSON array or object."""
 
-    def __init__(self, kind: type, name: str) -> None:
-        self.kind = kind
-        self.name = name
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, self.kind):
-            return value
+    def parse(text: str) -> Any:
         try:
-            read = parse_json(value)
+            value = parse_json(text)
         except (ValueError, RecursionError) as error:
-            self.fail(f"{one_line(repr(value))} is not valid JSON: {error}.", param, ctx)
-        if not isinstance(read, self.kind):
-            self.fail(f"{one_line(repr(value))} is not a JSON {self.name}.", param, ctx)
-        return read
+            raise ValueError(f"{one_line(repr(text))} is not valid JSON: {error}.") from None
+        if not isinstance(value, kind):
+            raise ValueError(f"{one_line(repr(text))} is not a JSON {name}.")
+        return value
+
+    return Parsed(name, parse)
 
 
 @click.command(epilog=EXIT_CODES)
 @click.argument("task")
-@click.option("--args", type=Json(list, "array"), default="[]", help="Positional arguments, a JSON array.")
-@click.option("--kwargs", type=Json(dict, "object"), default="{}", help="Keyword arguments, a JSON object.")
+@click.option("--args", type=_json_type(list, "array"), default="[]", help="Positional arguments, a JSON array.")
+@click.option("--kwargs", type=_json_type(dict, "object"), default="{}", help="Keyword arguments, a JSON object.")
 @click.option("--job-id", help="The job ID, for example order-4711.  [default: a new UUIDv7]")
-@click.option("--delay", type=Duration(), help="Send it after this time: 90s, 15m, 1d.")
-@click.option("--eta", help="Send it at this time, in ISO 8601 with a zone: 2030-01-31T09:00:00+01:00.")
+@click.option("--delay", type=DURATION, help="Send it after this time: 90s, 15m, 1d.")
 @click.option(
-    "--expires", type=Duration(), help="If it has not run after this time, it becomes a dead letter (expired)."
+    "--eta",
+    type=Parsed("time", parse_time),
+    help="Send it at this time, in ISO 8601 with a zone: 2030-01-31T09:00:00+01:00.",
 )
+@click.option("--expires", type=DURATION, help="If it has not run after this time, it becomes a dead letter (expired).")
 @click.option("--priority", type=click.IntRange(0, 255), help="The broker's message priority.")
 @click.option("--tenant", help="The job's tenant.")
 @click.option(
@@ -58,16 +57,12 @@ class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older c
     help="A value that really has ten asterisks in a row, and is not masked: /kwargs/title. Repeatable.",
 )
 @json_option
-def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None, as_json: bool, **options: Any) -> None:
+def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], as_json: bool, **options: Any) -> None:
     """Enqueue a job through the inbox.
 
     TASK is a job name, and its arguments are validated. Repeating a --job-id with the same arguments only prints its
     state: waiting, done or dead. Different arguments are rejected.
     """
-    try:
-        options["eta"] = None if eta is None else parse_time(eta)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--eta") from None
     try:
         answer = current_admin(import_tasks=False).steering.enqueue(task, args, kwargs, **options)
     except MaskSent as error:

@@ -11,10 +11,10 @@ from harness.core.durations import format_duration
 from harness.core.quoting import escape, quote_positional
 from harness.core.text import short_type
 from harness.ops.cli.terminal import (
+    AGE,
     EXIT_CODES,
     NO_MATCH,
     OK,
-    Age,
     actor_option,
     choice,
     confirm,
@@ -300,7 +300,7 @@ def postpone_(
 
 @inbox.command("received", epilog=EXIT_CODES)
 @click.option("--source", metavar="NAME", help="Filter by source.")
-@click.option("--since", type=Age(), default="1d", show_default=True, help="How far back: 90m, 36h, 7d.")
+@click.option("--since", type=AGE, default="1d", show_default=True, help="How far back: 90m, 36h, 7d.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
 @json_option
 @click.pass_context

@@ -1,7 +1,7 @@
 """The `pause`, `resume` and `schedule` commands."""
 
+from dataclasses import asdict
 from datetime import datetime
-from typing import Any
 
 import click
 
@@ -10,6 +10,7 @@ from harness.ops.cli.ignored_options import reject_options
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
+    Parsed,
     actor_option,
     current_admin,
     current_harness,
@@ -27,22 +28,14 @@ from harness.store.pauses import RATE, Pause, What
 from harness.worker.reporting.periodic_runs import RECEIVED
 
 
-class PauseTarget(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
-    """A pause target: `job:NAME`, `queue:NAME`, `tenant:NAME` or `key:NAME`. A bare name is a job."""
-
-    name = "what"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[What, str]:
-        if isinstance(value, tuple):
-            return value
-        kind, colon, name = value.partition(":")
-        if colon and kind.lower() in [*What]:
-            return What(kind.lower()), name
-        return What.job, value
+def _parse_target(text: str) -> tuple[What, str]:
+    """Read `job:NAME`, `queue:NAME`, `tenant:NAME` or `key:NAME`. A bare name is a job."""
+    kind, colon, name = text.partition(":")
+    return (What(kind.lower()), name) if colon and kind.lower() in [*What] else (What.job, text)
 
 
 @click.command("pause", epilog=EXIT_CODES)
-@click.argument("what", type=PauseTarget(), required=False)
+@click.argument("what", type=Parsed("what", _parse_target), required=False)
 @click.option("--reason", help="The reason, shown on held jobs and in the audit log.")
 @until_options
 @click.option("--rate", type=float, metavar="N", help="Throttle the job to N per second instead.")
@@ -75,13 +68,13 @@ def pause(
     if warning := steer.get_pause_warning(harness, *what):
         click.echo(f"Warning: {warning}", err=True)
     if as_json:
-        write_json(_json(made))
+        write_json(asdict(made))
     else:
         write_line(f"{made}")
 
 
 @click.command("resume", epilog=EXIT_CODES)
-@click.argument("what", type=PauseTarget())
+@click.argument("what", type=Parsed("what", _parse_target))
 @click.option("--rate", type=float, default=RATE, show_default=True, help="Held jobs to release per second.")
 @click.option("--note", help="The reason, for the audit log.")
 @actor_option
@@ -94,23 +87,19 @@ def resume(what: tuple[What, str], rate: float, note: str | None, actor: str, as
         reject_damaged([what[1]])
         fail(str(error), NO_MATCH)
     if as_json:
-        write_json(_json(ended))
+        write_json(asdict(ended))
     else:
         write_line(f"{ended.what} {ended.name} resumed")
 
 
 def _list(found: list[Pause], as_json: bool) -> None:
     if as_json:
-        write_json([_json(each) for each in found])
+        write_json([asdict(each) for each in found])
     elif found:
         rows = [((format_time(each.since), format_time(each.until), each.what, each.name), str(each)) for each in found]
         write_entries(("since", "until", "what", "name"), rows)
     else:
         write_line("nothing is paused")
-
-
-def _json(pause: Pause) -> dict[str, Any]:
-    return {name: getattr(pause, name) for name in Pause.__dataclass_fields__}
 
 
 @click.command("schedule", epilog=EXIT_CODES)
@@ -131,7 +120,7 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
     reject_options("--note", why="without --run")
     found = current_admin().system.schedule()
     if as_json:
-        write_json([{name: getattr(each, name) for name in each.__dataclass_fields__} for each in found])
+        write_json([asdict(each) for each in found])
     elif found:
         rows = []
         for each in found:

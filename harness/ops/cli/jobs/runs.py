@@ -12,11 +12,12 @@ from harness.core.quoting import dump_json
 from harness.features.history.search import Term
 from harness.features.history.values import RunFilter, has_placeholder
 from harness.ops.cli.terminal import (
+    AGE,
     EXIT_CODES,
     NO_MATCH,
     OK,
-    Age,
-    Timestamp,
+    TIME,
+    Parsed,
     actor_option,
     choice,
     current_admin,
@@ -60,14 +61,13 @@ def _join_words(ctx: click.Context, param: click.Parameter, given: tuple[str, ..
 @click.option(
     "--argument",
     "arguments",
-    metavar="NAME=VALUE",
     multiple=True,
-    type=lambda text: Term.parse(*read_pair(text, "=")),
+    type=Parsed("name=value", lambda text: Term.parse(*read_pair(text, "="))),
     help="Filter by argument: account_id=7. Repeatable.",
 )
-@click.option("--newer", type=Age(), help="Maximum age: 2h, 7d, 1d12h.")
-@click.option("--since", type=Timestamp(), help="Finished at or after this time: '2027-01-02 18:00 UTC'.")
-@click.option("--until", type=Timestamp(), help="Finished before this time.")
+@click.option("--newer", type=AGE, help="Maximum age: 2h, 7d, 1d12h.")
+@click.option("--since", type=TIME, help="Finished at or after this time: '2027-01-02 18:00 UTC'.")
+@click.option("--until", type=TIME, help="Finished before this time.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of runs.")
 @actor_option
 @json_option

@@ -22,14 +22,15 @@ from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.quoting import escape, quote_positional
 from harness.core.text import short_type
 from harness.failures.failure import Reason
-from harness.failures.reasons import EXCLUDED_FROM_BULK
+from harness.failures.reasons import EXCLUDED_FROM_BULK, count_attempts
 from harness.ops.cli.terminal import (
+    AGE,
     EXIT_CODES,
     FAILED,
     NO_MATCH,
     OK,
     PARTIAL,
-    Age,
+    Parsed,
     actor_option,
     choice,
     confirm,
@@ -123,21 +124,19 @@ filter_options = options(
     # An empty search, such as an unset shell variable, would select every dead letter.
     click.option(
         "--error",
-        type=partial(read_text, name="--error"),
-        metavar="TEXT",
+        type=Parsed("text", partial(read_text, name="It")),
         help="Filter by a part of the error, ignoring case: 'HTTP 503'.",
     ),
     click.option(
         "--argument",
         "arguments",
-        type=_read_argument,
-        metavar="NAME=VALUE",
+        type=Parsed("name=value", _read_argument),
         multiple=True,
         callback=lambda ctx, param, found: found or None,
         help="Filter by argument: account_id=7. Repeatable.",
     ),
-    click.option("--older", type=Age(), help="Minimum age: 2h, 7d, 1d12h."),
-    click.option("--newer", type=Age(), help="Maximum age."),
+    click.option("--older", type=AGE, help="Minimum age: 2h, 7d, 1d12h."),
+    click.option("--newer", type=AGE, help="Maximum age."),
 )
 search_masked_option = click.option(
     "--reveal", is_flag=True, help="Let --argument and --error match masked values. This is audited."
@@ -202,7 +201,7 @@ def list_(limit: int, before: int | None, reveal: bool, actor: str, as_json: boo
 @reason_option
 @click.option("--fingerprint", help="Filter by error fingerprint.")
 @click.option("--tenant", help="Count only the dead letters of this tenant.")
-@click.option("--newer", type=Age(), help="Maximum age of the latest failure: 2h, 7d, 1d12h.")
+@click.option("--newer", type=AGE, help="Maximum age of the latest failure: 2h, 7d, 1d12h.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
 @json_option
 def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **given: Any) -> None:
@@ -235,14 +234,12 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
 
 
 def _entry(dead_letter: DeadLetter, now: datetime) -> tuple[Sequence[str], str]:
-    from harness.ops.cli.letters.show import spent_attempts
-
     age = format_duration((now - dead_letter.created_at).total_seconds())
     values = (
         str(dead_letter.id),
         age,
         dead_letter.reason,
-        str(spent_attempts(dead_letter)),
+        str(count_attempts(dead_letter.reason, dead_letter.attempts)),
         dead_letter.task + _note(dead_letter),
     )
     return values, f"{dead_letter.job_id}: {short_type(dead_letter.error_type)}: {dead_letter.error_message}"
@@ -322,7 +319,10 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 @click.option("--to-queue", help="Redirect them to this queue. This also moves a replayed job that still waits.")
 @click.option("--current-limits", is_flag=True, help="Clear their stored time limits, so that the workers' own apply.")
 @click.option(
-    "--rate", type=lambda text: read_rate(float(text), "--rate"), metavar="N", help="Replay at most N per second."
+    "--rate",
+    type=Parsed("rate", lambda text: read_rate(float(text), "rate")),
+    metavar="N",
+    help="Replay at most N per second.",
 )
 @click.option(
     "--stop-after", type=click.IntRange(1, 2**31 - 1), metavar="N", help="Stop when N jobs have failed again."

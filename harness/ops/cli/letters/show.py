@@ -19,7 +19,6 @@ from harness.failures.reasons import (
     AFTER_COMMIT,
     UNBUILT_ADVICE,
     UNSTORABLE_ADVICE,
-    advice_for,
     count_attempts,
     get_replay_flags,
 )
@@ -33,6 +32,7 @@ from harness.ops.cli.terminal import (
     pluralize,
     write_line,
 )
+from harness.ops.letters.reading import advise_on
 from harness.outcomes.state import Wait
 from harness.store.dead_letters import DeadLetter, is_withdrawn
 from harness.store.fence import FenceState
@@ -49,16 +49,7 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
     flags = "" if fence == FenceState.DONE else get_replay_flags(dead_letter.reason)
     replay = command(f"replay {dead_letter.id}{flags}")
     discard = command(f'discard {dead_letter.id} --note "REASON"')
-    atomic = current_harness().is_atomic(dead_letter.task)
-    advice = advice_for(
-        dead_letter.reason,
-        dead_letter.consumer,
-        atomic=atomic,
-        external=current_harness().is_external(dead_letter.task),
-        job_id=dead_letter.job_id,
-        fingerprint=dead_letter.fingerprint,
-        failures=dead_letter.failures,
-    )
+    advice = advise_on(current_harness(), dead_letter)
     if dead_letter.reason is Reason.outcome_unknown and dead_letter.job_id.endswith(AFTER_COMMIT):
         return [f"{advice.do} A replay only closes the dead letter.", replay, discard]
     if fence == FenceState.DONE:
@@ -91,10 +82,6 @@ def command(words: str) -> str:
     return f"{INDENT}celery -A yourapp harness dead-letters {words}"
 
 
-def spent_attempts(dead_letter: DeadLetter) -> int:
-    return count_attempts(dead_letter.reason, dead_letter.attempts)
-
-
 # -- as JSON ----------------------------------------------------------------------------------------------------------
 
 
@@ -106,7 +93,7 @@ def dead_letter_json(dead_letter: DeadLetter, *, brief: bool = False) -> dict[st
     shown = {
         "dead_letter_id": dead_letter.id,
         **{name: getattr(dead_letter, name) for name in DeadLetter.__dataclass_fields__ if name not in left_out},
-        "attempts": spent_attempts(dead_letter),
+        "attempts": count_attempts(dead_letter.reason, dead_letter.attempts),
         "discard_note": dead_letter.discard_reason,
         "queue": dead_letter.message.queue,
     }
@@ -167,13 +154,7 @@ def write_dead_letter(
     how = (
         "withdrawn" if is_withdrawn(dead_letter.error_type, dead_letter.lineage) else f"{dead_letter.status} (resolved)"
     )
-    said = advice_for(
-        dead_letter.reason,
-        dead_letter.consumer,
-        job_id=dead_letter.job_id,
-        fingerprint=dead_letter.fingerprint,
-        failures=dead_letter.failures,
-    ).said
+    said = advise_on(current_harness(), dead_letter).said
     _write_facts(
         f"dead letter {dead_letter.id}: {dead_letter.task} {dead_letter.job_id}",
         ("reason", f"{dead_letter.reason}: {said}"),
@@ -207,12 +188,10 @@ def write_dead_letter(
 
 def _write_more(dead_letter: DeadLetter, fence: str | None, waits: bool) -> None:
     state = (fence or "missing") + (", waits in the inbox" if waits else "")
+    attempts = count_attempts(dead_letter.reason, dead_letter.attempts)
     _write_facts(
         "",
-        (
-            "attempts",
-            f"{spent_attempts(dead_letter)} ({pluralize(dead_letter.deliveries, 'delivery')} since the last outcome)",
-        ),
+        ("attempts", f"{attempts} ({pluralize(dead_letter.deliveries, 'delivery')} since the last outcome)"),
         ("fingerprint", dead_letter.fingerprint),
         ("correlation id", dead_letter.correlation_id),
         ("consumer", dead_letter.consumer),

@@ -9,9 +9,9 @@ import click
 from harness.ops.alerts.channels import NotSent, send
 from harness.ops.alerts.queries import OPENED, Notification
 from harness.ops.cli.terminal import (
+    DURATION,
     EXIT_CODES,
     NO_MATCH,
-    Duration,
     actor_option,
     current_admin,
     current_harness,
@@ -93,7 +93,7 @@ def retry(ids: tuple[int, ...]) -> None:
 
 @alerts.command("mute", epilog=EXIT_CODES)
 @ids_argument
-@click.option("--for", "seconds", type=Duration(), required=True, help="The duration: 30m, 2h, 1d.")
+@click.option("--for", "seconds", type=DURATION, required=True, help="The duration: 30m, 2h, 1d.")
 @click.option("--reason", required=True, help="The reason, for the audit log.")
 @actor_option
 def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:

@@ -8,9 +8,9 @@ import click
 
 from harness.ops.access.identity import HIGHEST, Permission
 from harness.ops.cli.terminal import (
+    DURATION,
     EXIT_CODES,
     NO_MATCH,
-    Duration,
     actor_option,
     choice,
     current_admin,
@@ -100,7 +100,7 @@ def token() -> None:
 @click.option(
     "--clearance", type=click.IntRange(0, HIGHEST), default=0, show_default=True, help="The highest visible data level."
 )
-@click.option("--expires", type=Duration(), help="The token's lifetime: 12h, 90d.")
+@click.option("--expires", type=DURATION, help="The token's lifetime: 12h, 90d.")
 @actor_option
 @json_option
 def create(

@@ -9,17 +9,19 @@ from harness.features.sources import receiver
 from harness.features.sources.source import chosen_sources
 from harness.features.sources.webhooks import Http
 from harness.ops.cli.ignored_options import reject_options
-from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, current_harness, fail
+from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, choice, current_harness, fail
 from harness.ops.watch import run_watch
 from harness.runtime import Runtime
 from harness.worker.sidecars.process import stop_on_signals
 from harness.worker.sidecars.relay import run_relay
 
-LEVELS = click.Choice(["debug", "info", "warning", "error"], case_sensitive=False)
+loglevel_option = click.option(
+    "--loglevel", type=choice(["debug", "info", "warning", "error"]), default="info", show_default=True
+)
 
 
 @click.command(epilog=EXIT_CODES)
-@click.option("--loglevel", type=LEVELS, default="info", show_default=True)
+@loglevel_option
 def relay(loglevel: str) -> None:
     """Publish due inbox rows to the broker.
 
@@ -42,7 +44,7 @@ def relay(loglevel: str) -> None:
 @click.option(
     "--port", type=click.IntRange(0, 65_535), default=8080, show_default=True, help="The --http port; 0 picks any."
 )
-@click.option("--loglevel", type=LEVELS, default="info", show_default=True)
+@loglevel_option
 def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel: str) -> None:
     """Ingest messages from the app's sources.
 
@@ -79,7 +81,7 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
 
 
 @click.command(epilog=EXIT_CODES)
-@click.option("--loglevel", type=LEVELS, default="info", show_default=True)
+@loglevel_option
 def watch(loglevel: str) -> None:
     """Run alerting, bulk operations and audit sealing.
 

@@ -21,6 +21,7 @@ from harness.ops.letters.bulk_queries import BulkAct, BulkRequest
 from harness.ops.request import DEFAULT_RATE, DEFAULT_STOP_AFTER, MAX_RATE
 
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
+ActId = Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")]
 
 
 class Bulk(Body):
@@ -78,9 +79,7 @@ def list_acts(admin: CurrentAdmin, limit: Limit = 50) -> list[BulkAct]:
 
 
 @router.get("/bulk/{act_id}", summary="Get a bulk operation")
-def show_act(
-    act_id: Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")], admin: CurrentAdmin
-) -> BulkAct:
+def show_act(act_id: ActId, admin: CurrentAdmin) -> BulkAct:
     """Includes the number of dead letters with each result."""
     found = admin.bulk.find(act_id)
     if not found:
@@ -89,11 +88,7 @@ def show_act(
 
 
 @router.post("/bulk/{act_id}/cancel", summary="Stop a bulk operation", response_model=BulkAct)
-def cancel_bulk(
-    act_id: Annotated[int, Path(ge=1, lt=2**63, description="The bulk operation's ID.")],
-    admin: CurrentAdmin,
-    execute: Idempotent,
-) -> Response:
+def cancel_bulk(act_id: ActId, admin: CurrentAdmin, execute: Idempotent) -> Response:
     """The remaining dead letters stay open. Jobs already replayed continue."""
     admin.require(Permission.view, Permission.bulk)
     call = partial(admin.bulk.stop, act_id)

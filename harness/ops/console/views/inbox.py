@@ -17,7 +17,7 @@ from harness.ops.console.views.waits import LABELS, describe_waiting, format_cou
 from harness.outcomes.state import TIMED, Wait
 from harness.store.dead_letter_search import Filter
 from harness.store.pauses import Pause, What
-from harness.store.waiting import MAX_COUNTED, WaitCount
+from harness.store.waiting import MAX_COUNTED, JobFilter, WaitCount
 
 #: Pause targets. Users without `platform` are offered only tenants.
 KINDS = ((str(What.job), "Job"), (str(What.queue), "Queue"), (str(What.tenant), "Tenant"), (str(What.key), "Key"))
@@ -33,15 +33,17 @@ def inbox(view: View) -> Rendering:
     waits = view.reader.jobs.count_waiting()
     counts = [each.jobs for each in waits.values()]
     key = view.query.get("key")
-    kind = view.query.get("for")
+    kind = view.choice("for", Wait)
     jobs = None
     label = ""
     if key:
-        jobs = view.reader.jobs.in_order(key, limit=ROWS) or view.reader.jobs.inbox(ordering_key=key, payload=False)
+        jobs = view.reader.jobs.in_order(key, limit=ROWS) or view.reader.jobs.find(
+            JobFilter(ordering_key=key), payload=False
+        )
         label = f"Jobs with the ordering key {key}"
     elif kind:
-        jobs = view.reader.jobs.inbox(kind=kind, limit=ROWS, payload=False)
-        label = LABELS[Wait(kind)].name if kind in list(Wait) else "Jobs"
+        jobs = view.reader.jobs.find(JobFilter((kind,)), limit=ROWS, payload=False)
+        label = LABELS[kind].name
     can_steer = view.may("steer")
     paused = view.reader.pausing.find()
     heading = "Retries and scheduled"

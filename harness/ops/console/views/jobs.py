@@ -24,6 +24,7 @@ from harness.ops.jobs.timeline import STEERING, HistoryState
 from harness.ops.records import JobLife
 from harness.outcomes.state import TIMED
 from harness.store.dead_letter_search import Filter
+from harness.store.waiting import JobFilter
 
 #: Maximum number of related dead letters, and of related waiting jobs.
 MAX_RELATED = 20
@@ -173,7 +174,7 @@ def _related(view: View, jobs: list[JobLife]) -> list[dict[str, str]]:
         for row in rows:
             ended = successions.get(row.id) or ("discarded" if row.status == "discarded" else "succeeded")
             found[str(row.job_id), row.task] = "is a dead letter" if row.resolved_at is None else ended
-        for each in view.reader.jobs.inbox(correlation_id=correlation, limit=MAX_RELATED, payload=False):
+        for each in view.reader.jobs.find(JobFilter(correlation_id=correlation), limit=MAX_RELATED, payload=False):
             found[each["job_id"], each["task"]] = "is waiting"
     mine = {job.job_id for job in jobs}
     return [{"job_id": job, "task": task, "state": state} for (job, task), state in found.items() if job not in mine]

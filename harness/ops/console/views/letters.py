@@ -111,7 +111,7 @@ def causes(view: View) -> Rendering:
         "heading": heading,
         "lead": lead,
         "causes": [_listed(view, cause, bars.get(cause.id, [])) for cause in shown],
-        "pages": _Pages(
+        "pages": Pages(
             view.link(**{"from": offset - ROWS if offset > ROWS else None}) if offset else "",
             view.link(**{"from": offset + ROWS}) if more else "",
         ),
@@ -212,7 +212,7 @@ def _all(view: View) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Pages:
+class Pages:
     """Links to the adjacent pages, or ""."""
 
     newer: str
@@ -220,9 +220,9 @@ class _Pages:
     note: str = ""
 
 
-def _pages(view: View, page: Page) -> _Pages:
+def _pages(view: View, page: Page) -> Pages:
     note = "" if page.newer is None and page.older is None else f"{len(page.rows)} of {number(page.total)}"
-    return _Pages(
+    return Pages(
         view.link(before=None, after=page.newer) if page.newer is not None else "",
         view.link(before=page.older, after=None) if page.older is not None else "",
         note + (" or more" if note and page.truncated else ""),

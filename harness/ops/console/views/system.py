@@ -13,7 +13,7 @@ from harness.ops.audit.seals import verify
 from harness.ops.checks.finding import Finding, Severity
 from harness.ops.checks.run import diagnose
 from harness.ops.console.view import ROWS, Rendering, View
-from harness.ops.console.views.letters import pick
+from harness.ops.console.views.letters import Pages, pick
 from harness.ops.console.views.overview import IMPACT, processes
 from harness.ops.console.views.workers import describe_unhealthy
 from harness.ops.letters.reading import MAX_COUNT
@@ -121,7 +121,7 @@ def audit(view: View) -> Rendering:
         "heading": heading,
         "lead": lead,
         "entries": [_entry(rows, is_cut=is_cut and rows is groups[-1]) for rows in shown],
-        "pages": _Older(view.link(before=shown[-1][-1]["id"]) if is_cut or len(groups) > ROWS else ""),
+        "pages": Pages("", view.link(before=shown[-1][-1]["id"]) if is_cut or len(groups) > ROWS else ""),
         "search": {"name": "q", "value": view.query.get("q", ""), "text": "ID of a job or dead letter"},
         "kept": {},
         "picks": [
@@ -201,14 +201,6 @@ _CHOICES = (
     (str(Action.viewed), "Views"),
     (str(Action.revealed), "Reveals"),
 )
-
-
-class _Older:
-    newer = ""
-    note = ""
-
-    def __init__(self, older: str) -> None:
-        self.older = older
 
 
 def _continues(newer: dict[str, Any], older: dict[str, Any]) -> bool:
