@@ -80,19 +80,15 @@ class Demo:
     def replay(self) -> None:
         """Open the missing account and replay its dead letters."""
         from examples.github_ledger.ledger import open_account
-        from harness.maintenance.replay import replay
 
         with self.harness.database.begin() as session:
             open_account(session, LATE)
-        harness = self.harness
         dead_letters = [dead for dead in self.state.dead_letters() if dead.reason == "permanent"]
         self.view.echo(
             f"an account for {LATE} is open now: replaying the {len(dead_letters)} dead letters that wait for it"
         )
         for dead in dead_letters:
-            replay(
-                harness.database, harness.store, self.servers.service, dead.id, "demo", harness.events, "account opened"
-            )
+            self.harness.dead_letters(actor="demo").replay(dead.id, reason="account opened")
             self.sent += 1
         self.settle()
 

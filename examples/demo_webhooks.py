@@ -24,9 +24,8 @@ from sqlalchemy import func, select
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from examples.demo_kit.running import DemoError, Program, Progress, Servers, Worker, environment, open_servers
+from harness import DeadLetterInfo
 from harness.dev.process import ServiceError
-from harness.store.dead_letter_search import Filter
-from harness.store.dead_letters import DeadLetter
 
 FILE = Path(__file__).resolve().parent / "github_ledger" / "deliveries.ndjson"
 APP = "examples.github_webhooks.app"
@@ -106,15 +105,12 @@ class Demo:
 
     def unblock(self) -> None:
         """Follow the missing repository and replay the dead letter that blocks it."""
-        from harness.maintenance.replay import replay
-
         late = len(expected(self.deliveries)[LATE])
         self.wait(lambda: self.count_noted() == len(self.deliveries) - late and self.dead_letters(), "the others")
         [dead] = self.dead_letters()
         echo(f"dead letter {dead.id}: {dead.reason}, {dead.error_message}. {late - 1} deliveries wait behind it")
         self.follow(LATE)
-        harness = self.harness
-        replay(harness.database, harness.store, self.servers.service, dead.id, "demo", harness.events, "it is followed")
+        self.harness.dead_letters(actor="demo").replay(dead.id, reason="it is followed")
         self.wait(lambda: self.count_noted() == len(self.deliveries), "all deliveries")
         echo(f"{LATE} is now followed and its dead letter was replayed: the other {late - 1} ran in order")
 
@@ -126,9 +122,8 @@ class Demo:
         with self.harness.database.begin() as session:
             return session.scalar(select(func.count()).select_from(self.project.Event)) or 0
 
-    def dead_letters(self) -> list[DeadLetter]:
-        with self.harness.database.begin() as session:
-            return self.harness.store.dead_letters.find(session, self.servers.service, Filter(unresolved=True))
+    def dead_letters(self) -> list[DeadLetterInfo]:
+        return self.harness.dead_letters(actor="demo").list(unresolved=True)
 
     def noted(self) -> dict[str, list[str]]:
         """Return each repository's delivery IDs in the order in which they were recorded."""

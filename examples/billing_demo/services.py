@@ -14,12 +14,11 @@ from typing import Any
 import httpx2
 from celery import Celery
 from redis import Redis
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, make_url, text
 
 from examples.billing.tests.mock_provider import Json, MockProvider, sign_event
 from examples.billing_demo.timing import RECOVERY
 from examples.demo_kit.running import ROOT, DemoError
-from harness.db.urls import with_driver
 from harness.dev.process import ProcessTree
 
 PROJECT = ROOT / "examples" / "billing"
@@ -47,7 +46,9 @@ class Service(ExitStack, ABC):
         self.folder = folder
         self.broker = broker
         self.provider = self.enter_context(MockProvider())
-        self.engine = create_engine(with_driver(database), isolation_level="AUTOCOMMIT")
+        self.engine = create_engine(
+            make_url(database).set(drivername="postgresql+psycopg2"), isolation_level="AUTOCOMMIT"
+        )
         self.callback(self.engine.dispose)
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("HARNESS_", "CELERY_"))}
         self._environment = inherited | {

@@ -1,11 +1,10 @@
 """Select the app under test and create the ledger's tables."""
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, make_url
 from sqlalchemy.pool import NullPool
 
 from examples.github_ledger.ledger import create_tables
-from harness.db.urls import with_driver
 
 
 @pytest.fixture(scope="session")
@@ -17,4 +16,6 @@ def harness_app() -> str:
 @pytest.fixture(scope="session", autouse=True)
 def tables(harness_database_url: str) -> None:
     """Create and commit the tables once per session."""
-    create_tables(create_engine(with_driver(harness_database_url), poolclass=NullPool))
+    create_tables(
+        create_engine(make_url(harness_database_url).set(drivername="postgresql+psycopg2"), poolclass=NullPool)
+    )

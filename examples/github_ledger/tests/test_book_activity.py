@@ -10,10 +10,7 @@ from sqlalchemy.orm import Session
 from examples.github_ledger import app as ledger
 from examples.github_ledger.app import book_activity, receive
 from examples.github_ledger.ledger import Account, Entry, open_account
-from harness.failures.failure import Reason
-from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate
-from harness.testing.clock import delays, steady_jitter
-from harness.testing.jobs import Jobs
+from harness.testing import Completed, Dead, Deferred, Duplicate, Jobs, Reason, delays, steady_jitter
 
 #: The tests that start a worker commit rows to the same database, but none for this repository.
 REPOSITORY = "octo-org/uncommitted"

@@ -5,13 +5,12 @@ from pathlib import Path
 from uuid import uuid4
 
 from kombu import Connection, Producer
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, make_url
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from examples.github_ledger.ledger import Account, open_account
-from harness.db.urls import with_driver
-from harness.testing.worker import Worker
+from harness.testing import Worker
 
 DELIVERIES = Path(__file__).parents[1] / "deliveries.ndjson"
 
@@ -20,7 +19,7 @@ def test_each_delivery_is_booked_once(harness_database_url: str, harness_broker_
     deliveries = [json.loads(line) for line in DELIVERIES.read_bytes().splitlines()][:20]
     repositories = {delivery["payload"]["repository"]["full_name"] for delivery in deliveries}
     prefix = str(uuid4())
-    engine = create_engine(with_driver(harness_database_url), poolclass=NullPool)
+    engine = create_engine(make_url(harness_database_url).set(drivername="postgresql+psycopg2"), poolclass=NullPool)
     with Session(engine) as session, session.begin():
         for repository in repositories:
             open_account(session, repository)

@@ -4,19 +4,22 @@ from collections.abc import Iterator
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import create_engine, func, select
+from sqlalchemy import create_engine, func, make_url, select
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from examples.github_ledger.app import Delivery, Repository, Sender, book_activity, receive
 from examples.github_ledger.ledger import Account, Entry, open_account
-from harness.db.urls import with_driver
-from harness.testing.worker import Worker
+from harness.testing import Worker
 
 
 @pytest.fixture
 def committed(harness_database_url: str) -> Iterator[Session]:
-    engine = create_engine(with_driver(harness_database_url), poolclass=NullPool, isolation_level="AUTOCOMMIT")
+    engine = create_engine(
+        make_url(harness_database_url).set(drivername="postgresql+psycopg2"),
+        poolclass=NullPool,
+        isolation_level="AUTOCOMMIT",
+    )
     with Session(engine) as session:
         yield session
 
