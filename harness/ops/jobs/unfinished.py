@@ -14,6 +14,7 @@ from pydantic import Field
 
 from harness.arguments.message import Message
 from harness.brokers.messages import is_redis
+from harness.brokers.outbox import EVENT
 from harness.brokers.postgresql import is_postgresql
 from harness.core.task_names import matches
 from harness.core.text import pluralize
@@ -29,6 +30,7 @@ from harness.ops.jobs.system import System
 from harness.ops.jobs.workers import Workers
 from harness.outcomes.state import STATES, TIMED, WAIT_NAMES
 from harness.runtime import is_job
+from harness.schema.tables import outbox_service
 from harness.store.state import ALIVE
 from harness.store.waiting import JobFilter
 from harness.worker.reporting.queues import SAMPLE_SIZE, QueueStats, sample_queue, search_queues
@@ -246,7 +248,7 @@ class UnfinishedTasks(Collaborator):
         ]
 
     def list_unseen(self) -> list[str]:
-        """Name the unfinished tasks that PostgreSQL does not hold and `list_all` leaves out."""
+        """Name the unfinished tasks that a search cannot read."""
         has_broker = not is_postgresql(self.harness.app.conf)
         if not self.scope.sees_everything:
             return ["tasks that workers hold without listing them", *["the messages in the broker"] * has_broker]
@@ -260,9 +262,16 @@ class UnfinishedTasks(Collaborator):
             if queue.depth is None or queue.depth > len(tasks or ()):
                 unread = "the messages" if queue.depth is None else pluralize(queue.depth - len(tasks or ()), "message")
                 parts.append(f"{unread} in the queue {queue.name}")
+        if self.scope.cached(self._has_unknown_tasks, "unknown tasks"):
+            parts.append("the arguments of tasks that this app does not define, which are masked")
         if not self.harness.settings.history:
             parts.append("the arguments of tasks that PostgreSQL does not hold, which need the history")
         return parts
+
+    def _has_unknown_tasks(self) -> bool:
+        with self.scope.begin() as session:
+            routes = self.store.waiting.list_queues(session, [self.service, outbox_service(self.service)])
+        return any(route.task != EVENT and route.task not in self.harness.app.tasks for route in routes)
 
     def audit(self, tasks: Iterable[UnfinishedTask]) -> None:
         """Record that the arguments of these tasks were read."""

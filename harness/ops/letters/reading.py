@@ -82,7 +82,7 @@ class DeadLetterReader(Collaborator):
         resume = None
         is_first = before is None and after is None
         with self.scope.begin() as session:
-            search = which = search_messages(scope, session, which)
+            search = which = search_messages(scope, session, which, reveal=True)  # a page may match, and is audited
             if scope.sees_all_levels and is_first and 0 < len(which.ids) <= limit:  # one page holds every match
                 found = scope.summaries(session, which, limit=limit)
                 total = len(found)

@@ -246,6 +246,7 @@ def test_similar_names_are_not_masked():
 def test_credential_inside_a_value_is_masked_with_its_mentions(value):
     app = Celery(set_as_current=False)
     app.task(name="log_in", shared=False)(log_in)
+    app.task(name="pay", shared=False)(lambda value: None)
     sent = message("a", value=value)
     sent.headers["kwargsrepr"] = repr({"value": value})
     masker = Masker.for_message(SimpleNamespace(app=app), "pay", sent)
@@ -392,7 +393,8 @@ def test_pickled_password_beyond_the_end_of_the_repr_is_masked(console, mask_mes
     assert ("kim" in shown, "dummy-" in shown) == (True, False)
 
 
-def test_compressed_token_beyond_the_end_of_the_repr_is_masked(mask_message):
+def test_compressed_token_beyond_the_end_of_the_repr_is_masked(console, mask_message):
+    console.celery.task(name="other", shared=False)(lambda **named: None)
     kwargs = {"text": "kim " * 500, "token": "dummy-token"}
     body, compression = compress(serialize([(), kwargs, {}], "pickle")[2], "zlib")
     shown = mask_message(body, "other", argsrepr="()", kwargsrepr=saferepr(kwargs, 1024), compression=compression)

@@ -3,6 +3,7 @@
 from contextlib import closing
 
 import pytest
+from celery import Celery
 
 from harness.ops.alerts import unattended
 from harness.store.monitoring.activity import Activity
@@ -14,9 +15,10 @@ from tests.rigs.workers import ForkedWorker, until
 @pytest.fixture
 def shop(redis_url, database):
     """Provide a service whose task waits in a misspelled queue, and in the queue of another service."""
-    with closing(create_app(redis_url, database)) as harness, harness.app as app:
+    with Celery(broker=redis_url, set_as_current=False) as sender:
         for queue in ["typo", *["accounts"] * 10]:
-            app.send_task("hang", queue=queue)
+            sender.send_task("hang", queue=queue)
+    with closing(create_app(redis_url, database)) as harness, harness.app:
         expect_unread(harness, ["accounts", "typo"])
         yield harness
 

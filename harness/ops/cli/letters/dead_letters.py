@@ -322,7 +322,7 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
     "--rate",
     type=Parsed("rate", lambda text: read_rate(float(text), "rate")),
     metavar="N",
-    help="Replay at most N per second.",
+    help="Replay at most N per second, up to 10,000.",
 )
 @click.option(
     "--stop-after", type=click.IntRange(1, 2**31 - 1), metavar="N", help="Stop when N jobs have failed again."

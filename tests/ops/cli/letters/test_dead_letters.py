@@ -247,7 +247,7 @@ def test_bulk_is_guarded_by_the_count(place: Place, shell: Shell, monkeypatch: p
     assert (
         "would replay 3 dead letters: 1, 2, 3" in shell("dead-letters", "replay", "--task", "pay", "--dry-run").stdout
     )
-    monkeypatch.setattr("harness.ops.cli.letters.dead_letters.sys", Terminal)
+    monkeypatch.setattr("harness.ops.cli.terminal.sys", Terminal)
     assert "Replay 3 dead letters?" in shell("dead-letters", "replay", "--task", "pay", stdin="n\n", code=1).stderr
     assert [place.letter(letter).status for letter in letters] == ["pending_review"] * 3
 
@@ -318,7 +318,7 @@ def test_dead_letters_are_found_by_an_argument(shell: Shell, place: Place) -> No
         each["dead_letter_id"] for each in shell.json("dead-letters", "list", "--argument", "account=7")["dead_letters"]
     ] == [found]
     assert shell.json("dead-letters", "list", "--argument", "account=8")["total"] == 1  # passed positionally
-    assert "Write it like account_id=7" in shell("dead-letters", "list", "--argument", "account", code=2).stderr
+    assert "such as account_id=7" in shell("dead-letters", "list", "--argument", "account", code=2).stderr
 
 
 @pytest.mark.parametrize("words", [["replay"], ["replay", "--rate", "1000"], ["discard", "--note", "tests"]])

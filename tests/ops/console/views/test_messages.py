@@ -150,7 +150,7 @@ def test_error_option_matches_a_masked_value_only_with_reveal(place, shell, verb
     assert [count(words) for words in ("httperror: http 401", "0% of_", "HTTP", "HTTP_", "dummy-p")] == [2, 3, 5, 0, 0]
     assert place.one(reveals) == 0
     assert (count("dummy-p", "--reveal"), place.one(reveals)) == (2, 1)
-    assert "must not be empty" in shell("dead-letters", *verb, "--error", "", code=2).stderr
+    assert "must be a non-empty string" in shell("dead-letters", *verb, "--error", "", code=2).stderr
 
 
 def replay_and_fail(console, place, *tenants):

@@ -270,7 +270,7 @@ def test_action_leaves_out_a_waiting_job_that_has_failed_again(tab, place, actio
 # -- search
 
 
-def test_search_finds_an_argument_in_every_waiting_state(tab, open_tab, place, monkeypatch):
+def test_search_finds_an_argument_in_every_waiting_state(console, tab, open_tab, place, monkeypatch):
     monkeypatch.setattr(message_search, "WINDOW", 3)
     monkeypatch.setattr(message_search, "MAX_CANDIDATES", 2)
     holds = {"paused": PAUSED, "limited": f"{WAITS_FOR}limit:bank", "ordered": WAITS_ITS_TURN, "stuck": "no route"}
@@ -282,7 +282,8 @@ def test_search_finds_an_argument_in_every_waiting_state(tab, open_tab, place, m
     add(place, "other-value", message=message("other-value", account=4000, points=400))
     add(place, "text", message=message("text", account=1, city="北京", password="dummy-secret"))
     add_to_outbox(place, "mail-1")
-    tab.read("/shortcuts")
+    assert "tasks that this app does not define, which are masked" in tab.read("/jobs?id=to=kim")
+    console.celery.task(name="mail.send", shared=False)(lambda to: None)
     assert tab.find("account=400") == sorted(states)
     assert tab.find("400") == sorted([*states, "other-value"])
     assert tab.find("account=4000 points=400") == ["other-value"]
