@@ -102,8 +102,9 @@ class Batches:
     reason: str | None
     wait_ms: int
     dry_run: bool = False
-    #: The replay count of each dead letter before its batch. A COMMIT that seems to fail may have replayed it.
-    seen: dict[int, int] = field(default_factory=dict)
+    #: The replay count of each dead letter when it was shown, or else before its batch: a COMMIT that seems to fail
+    #: may have replayed it.
+    seen: dict[int, int | None] = field(default_factory=dict)
 
     def audit_start(self, count: int) -> None:
         """Audit the action on `count` dead letters as a whole. Each also gets its own entry."""
@@ -125,7 +126,8 @@ class Batches:
             with self.database.begin("replay" if is_replay else "discard") as session:
                 self.store.fence.set_lock_timeout(session, self.wait_ms)
                 letters = self.store.get(BatchQueries).lock_replayable(session, self.service, letter_ids)
-                if [letter.id for letter in letters] != letter_ids:
+                unchanged = [letter.id for letter in letters if self.seen.get(letter.id) in (None, letter.replays)]
+                if unchanged != letter_ids:
                     raise Refused("Some of these dead letters need an individual check.")
                 if self.dry_run:
                     return True

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -350,6 +350,7 @@ def replay_many(
     progress: Progress | None = None,
     reason: str | None = None,
     *,
+    seen: Mapping[int, int | None] = {},
     to: Destination | None = None,
     rerun_finished: bool = False,
     no_effect: bool = False,
@@ -360,11 +361,14 @@ def replay_many(
 
     Each has its own transaction, because holding two fences could deadlock with workers. If the database becomes
     unavailable, the rest count as failed. Calling again with the same IDs is safe.
+    `seen` is as for `replay`, by ID.
 
     With `in_batches`, those that are free and need no individual check share transactions. `progress` is then called
     after the whole batch has committed.
     """
-    batches = Batches(Action.replayed, database, store, service, actor, events, reason, WAIT_MS_OF_MANY, dry_run)
+    batches = Batches(
+        Action.replayed, database, store, service, actor, events, reason, WAIT_MS_OF_MANY, dry_run, {**seen}
+    )
 
     def apply(letter_id: int) -> Result:
         where = (database, store, service, letter_id, actor, events)
@@ -392,16 +396,19 @@ def discard_many(
     reason: str,
     progress: Progress | None = None,
     *,
+    seen: Mapping[int, int | None] = {},
     in_batches: bool = False,
     dry_run: bool = False,
 ) -> dict[str, int]:
     """Discard dead letters like `replay_many`, counting `discarded`. Raises ReasonMissing before it starts."""
     reason = check_reason(reason)
-    batches = Batches(Action.discarded, database, store, service, actor, events, reason, WAIT_MS_OF_MANY, dry_run)
+    batches = Batches(
+        Action.discarded, database, store, service, actor, events, reason, WAIT_MS_OF_MANY, dry_run, {**seen}
+    )
 
     def apply(letter_id: int) -> Result:
         where = (database, store, service, letter_id, actor, events)
-        return discard(*where, reason, wait_ms=WAIT_MS_OF_MANY, dry_run=dry_run)
+        return discard(*where, reason, seen=seen.get(letter_id), wait_ms=WAIT_MS_OF_MANY, dry_run=dry_run)
 
     return _each(letter_ids, batches, apply, progress, in_batches=in_batches)
 

@@ -1,5 +1,6 @@
 """The pages of the load test, and the work that each may cause. The campaign prints the current figures."""
 
+from harness.ops.jobs.search import ROW_LIMIT
 from tests.features.history.sample import CHECKOUT
 
 #: The dead letters, and the waiting jobs, for which the budgets are set.
@@ -25,8 +26,9 @@ BUDGETS = {
     "/api/v1/dead-letters?tenant=t7": (6, 1_800, 1_900),
     "/api/v1/dead-letters?argument=account:{id}": (6, 300, 300),
     "/api/v1/causes": (2, 200, 200),
-    "/jobs?id=job-": (31, 43_000, 5_800),
-    "/jobs?id={id}": (41, 40_000, 4_800),
+    # No index holds the arguments of waiting tasks, so a search reads exactly the newest `ROW_LIMIT` besides.
+    "/jobs?id=job-": (31, ROW_LIMIT + 13_000, 5_800),
+    "/jobs?id={id}": (41, ROW_LIMIT + 9_700, 4_800),
     "/dead-letters?q=nowhere": (10, 6_700, 5_300),
     "/dead-letters?q=Timeout:+no+answer+from+{group}+in+10+s": (13, 3_900, 3_600),
     "/dead-letters?job=none": (4, 200, 300),
