@@ -12,11 +12,13 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
+from harness.db.dbapi.direct import DirectSql
 from harness.failures.failure_records import FailureRecord
 from harness.schema import capabilities
 from harness.schema.relay_error import IN_FLIGHT
 from harness.schema.tables import ALL_TENANTS, Tables, Tenants
 from harness.store.fence import Key
+from harness.store.leases.locks import TAKE_LOCK, get_lock_number
 
 #: The kind of the names that `unique=` builds.
 UNIQUE = "unique"
@@ -31,6 +33,7 @@ _ALL = "SELECT, INSERT, UPDATE, DELETE"
 _SENT_AT = "least(CAST({} AS timestamptz), clock_timestamp())"
 _IS_OVERDUE = f"turn_at < now() - interval '{OVERDUE_AFTER} s'"
 _IS_LATE = f"turn_at < now() - interval '{MAX_DELAY} s'"
+_IS_JOB = "consumer = %(consumer)s AND job_id = %(job_id)s"
 _IS_PUBLISHED = f"({IN_FLIGHT} AND dispatches > 0)"
 
 
@@ -43,6 +46,13 @@ class Send(NamedTuple):
     sent_at: datetime | None
     tiebreak: str
     expires_at: datetime | None = None
+
+
+class Registered(NamedTuple):
+    """Whether a worker screens the job for the first time, and the ID of another run that holds its key."""
+
+    is_new: bool
+    running: str | None
 
 
 class Line(NamedTuple):
@@ -103,6 +113,11 @@ class Merged(NamedTuple):
         return f"skipped: {self.survivor} was running" if self.skipped else f"merged into {self.survivor}"
 
 
+def _bind_key(service: str, name: str, claim: int) -> dict[str, Any]:
+    """Return the parameters that lock a key, so that its jobs can be merged and started, and that find its holder."""
+    return {"service": service, "name": name, "claim": claim, "key": get_lock_number(f"{service}/{name}"), "wait": "0"}
+
+
 class UniqueJobs:
     """Queries on `unique_jobs` and `merged_jobs`."""
 
@@ -115,6 +130,8 @@ class UniqueJobs:
         self._inbox = tables.inbox.fullname
         self._holders = tables.holders.fullname
         self._outcomes = tables.job_outcomes
+        self._running = f"""SELECT job_id FROM {self._holders}
+            WHERE service = %(service)s AND name = %(name)s AND generation <> CAST(%(claim)s AS bigint) LIMIT 1"""
         #: The queue of the job `u`.
         self._queue = f"(SELECT queue FROM {self._inbox} WHERE consumer = u.consumer AND job_id = u.job_id)"
 
@@ -129,20 +146,19 @@ class UniqueJobs:
 
     # Registering
 
-    def register(self, session: Session, service: str, send: Send) -> bool:
-        """Record the key of a job whose fence is held. Return whether this is the first time a worker screens it.
+    def register(self, sql: DirectSql, service: str, send: Send, claim: int) -> Registered:
+        """Take the key's advisory lock, and record the key of a job whose fence the run `claim` holds.
 
         A message that does not say when it was sent ranks just after the key's jobs that arrived before it.
         """
-        latest = f"SELECT max(sent_at) FROM {self._jobs} WHERE service = :service AND name = :name"
-        sent_at = _SENT_AT.format(":sent_at") if send.sent_at else f"coalesce(({latest}), '-infinity')"
-        statement = f"""
-            WITH before AS (SELECT screened FROM {self._jobs} WHERE consumer = :consumer AND job_id = :job_id)
+        latest = f"SELECT max(sent_at) FROM {self._jobs} WHERE service = %(service)s AND name = %(name)s"
+        sent_at = _SENT_AT.format("%(sent_at)s") if send.sent_at else f"coalesce(({latest}), '-infinity')"
+        statement = f"""{TAKE_LOCK}; WITH before AS (SELECT screened FROM {self._jobs} WHERE {_IS_JOB})
             INSERT INTO {self._jobs} (consumer, job_id, service, name, sent_at, tiebreak, screened, expires_at)
-            VALUES (:consumer, :job_id, :service, :name, {sent_at}, :tiebreak, true, :expires_at)
+            VALUES (%(consumer)s, %(job_id)s, %(service)s, %(name)s, {sent_at}, %(tiebreak)s, true, %(expires_at)s)
             ON CONFLICT (consumer, job_id) DO UPDATE SET name = excluded.name, screened = true
-            RETURNING (SELECT screened FROM before)"""
-        return not session.scalar(text(statement), send._asdict() | {"service": service})
+            RETURNING (SELECT screened FROM before) IS NOT TRUE, ({self._running})"""
+        return Registered(*sql.first_row(statement, send._asdict() | _bind_key(service, send.name, claim)))
 
     def register_unsent(self, session: Session, service: str, sends: Sequence[Send], remember: float) -> None:
         """Give inbox rows that no worker has seen a fence and record their keys, except for keys that are overdue."""
@@ -198,24 +214,23 @@ class UniqueJobs:
               AND (u.{_IS_LATE}) IS NOT TRUE"""
         return bool(session.scalar(text(query), key._asdict() | {"tenant": tenant}))
 
-    def set_turn(self, session: Session, line: Line, delay: float | None) -> None:
+    def set_turn(self, sql: DirectSql, line: Line, delay: float | None) -> None:
         """Let the line's turn come within `delay` seconds, or with None withdraw it, because the key is held."""
-        turn = "NULL" if delay is None else "now() + make_interval(secs => :delay)"
+        turn = "NULL" if delay is None else "now() + make_interval(secs => %(delay)s)"
         changes = "turn_at IS NOT NULL" if delay is None else f"(turn_at IS NULL OR turn_at > {turn})"
         statement = f"""UPDATE {self._jobs} u SET turn_at = {turn}
-            WHERE service = :service AND name = :name AND {changes} AND {self._queue} = :queue"""
-        session.execute(text(statement), line._asdict() | {"delay": delay})
+            WHERE service = %(service)s AND name = %(name)s AND {changes} AND {self._queue} = %(queue)s RETURNING 1"""
+        sql.first_row(statement, line._asdict() | {"delay": delay})
 
-    def start(self, session: Session, key: Key) -> None:
+    def start(self, sql: DirectSql, key: Key) -> None:
         """End the wait of a job that starts. It stays registered, so that its retry can be merged."""
-        statement = f"""UPDATE {self._jobs} SET first_at = NULL, turn_at = NULL
-            WHERE consumer = :consumer AND job_id = :job_id"""
-        session.execute(text(statement), key._asdict())
+        statement = f"UPDATE {self._jobs} SET first_at = NULL, turn_at = NULL WHERE {_IS_JOB} RETURNING 1"
+        sql.first_row(statement, key._asdict())
 
-    def forget(self, session: Session, key: Key) -> None:
-        """Delete the key of a job that has finished."""
-        statement = f"DELETE FROM {self._jobs} WHERE consumer = :consumer AND job_id = :job_id"
-        session.execute(text(statement), key._asdict())
+    def forget(self, sql: DirectSql, key: Key, *, is_durable: bool = True) -> None:
+        """Delete the key of a job. Pruning deletes that of a finished job if a crash undoes this."""
+        durability = "" if is_durable else "SELECT set_config('synchronous_commit', 'off', true); "
+        sql.first_row(f"{durability}DELETE FROM {self._jobs} WHERE {_IS_JOB} RETURNING 1", key._asdict())
 
     def get_expiry(self, session: Session, key: Key, own: datetime) -> datetime | None:
         """Return the latest expiry of a job and those merged into it, or None if one of them has none."""
@@ -223,11 +238,10 @@ class UniqueJobs:
         row = session.execute(text(query), key._asdict()).first()
         return own if row is None else row.expires_at and max(own, row.expires_at)
 
-    def find_running(self, session: Session, service: str, name: str, claim: int) -> str | None:
-        """Return the ID of the job that holds the key, unless that is the run `claim`."""
-        query = f"SELECT job_id FROM {self._holders} WHERE service = :service AND name = :name AND generation <> :claim"
-        found: str | None = session.scalar(text(query), {"service": service, "name": name, "claim": claim})
-        return found
+    def find_running(self, sql: DirectSql, service: str, name: str, claim: int) -> str | None:
+        """Take the key's advisory lock, and return the ID of the job that holds it, unless the run `claim` does."""
+        found = sql.first_row(f"{TAKE_LOCK}; {self._running}", _bind_key(service, name, claim))
+        return None if found is None else str(found[0])
 
     def list_held_with(self, session: Session, service: str, name: str) -> set[str]:
         """Return every spelling of the key of the job that holds `name`."""

@@ -10,7 +10,8 @@ from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import is_lock_timeout
 
 _TRY = "SELECT pg_try_advisory_xact_lock(%(key)s), current_setting('transaction_isolation')"
-_TAKE = (
+#: Waits for the lock `key` for `wait` milliseconds, or with 0 indefinitely.
+TAKE_LOCK = (
     "WITH own AS MATERIALIZED (SELECT current_setting('lock_timeout') AS timeout) "
     "SELECT set_config('lock_timeout', %(wait)s, true), "
     "pg_advisory_xact_lock(%(key)s), set_config('lock_timeout', timeout, true) FROM own"
@@ -57,7 +58,7 @@ def take_lock(sql: DirectSql, name: str, timeout: float) -> bool:
     Returns False after a timeout, which aborts the transaction.
     """
     try:
-        sql.first_row(_TAKE, {"key": get_lock_number(name), "wait": str(math.ceil(timeout * 1000))})
+        sql.first_row(TAKE_LOCK, {"key": get_lock_number(name), "wait": str(math.ceil(timeout * 1000))})
     except DBAPIError as error:
         if is_lock_timeout(error):
             return False

@@ -17,12 +17,11 @@ from harness.features.limits.step import LimitsStep
 from harness.features.limits.values import Allowance
 from harness.features.unique import relay_filter as unique_filter
 from harness.features.unique.queries import UniqueJobs
-from harness.features.unique.step import lock_key
 from harness.relay import prefilter
 from harness.relay.pending import Pending
 from harness.store.fence import Key
 from harness.store.leases.holders import Holder
-from harness.store.leases.locks import try_lock
+from harness.store.leases.locks import take_lock, try_lock
 from harness.store.pauses import What
 from tests.features.limits.lines import SCHEDULED, define, line, park
 from tests.rigs.workers import until
@@ -41,7 +40,7 @@ def test_relay_waits_for_another_merge_of_the_key(harness, line, monkeypatch):
     monkeypatch.setattr(unique_filter, "KEY_WAIT", 120.0)
     work = define(harness, unique="{key}")
     with ThreadPoolExecutor(1) as pool, harness.database.begin() as session:
-        lock_key(session, harness.settings.service, "unique:work: a")
+        take_lock(DirectSql.of(session), f"{harness.settings.service}/unique:work: a", 0)
         sent = pool.submit(line.send, [work.s("a") for _ in range(20)])
         waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
         until(lambda: line.read(waiting), 120)
@@ -60,7 +59,7 @@ def test_batch_is_left_to_the_workers_if_its_key_stays_locked(harness, line, mon
     monkeypatch.setattr(unique_filter, "KEY_WAIT", 0.01)
     work = define(harness, unique="{key}")
     with harness.database.begin() as session:
-        lock_key(session, harness.settings.service, "unique:work: a")
+        take_lock(DirectSql.of(session), f"{harness.settings.service}/unique:work: a", 0)
         line.send([work.s("a"), work.s("a")])
     assert len(line.published) == 2
 

@@ -7,6 +7,7 @@ import pytest
 from harness import Unique
 from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
+from harness.delivery.steps import OptionStep
 from harness.features.unique.step import UniqueStep
 from harness.outcomes.outcome import Completed, Deferred, Duplicate
 from harness.store.leases.holders import Holder
@@ -64,8 +65,16 @@ def test_job_waits_if_its_key_is_taken_after_the_screening(runner, place):
 
     delivery = store_job(runner)
     runner.at("screen_unique committed", take_key)
-    outcome = runner.run(never, delivery, **UNIQUE)
+    outcome = runner.run(never, delivery, unique=STEP.unique, steps=(STEP, OptionStep()))
     assert (outcome.failure.error_type, outcome.spends_attempt) == ("Held", False)
+
+
+def test_job_without_another_option_takes_its_key_with_the_screening(runner, place):
+    delivery, holders = store_job(runner), []
+    runner.at("screen_unique committed", lambda: holders.extend(place.run("SELECT job_id FROM core.holders")))
+    runner.at("before acquire", lambda: pytest.fail("It needs no further transaction."))
+    assert runner.run(delivery=delivery, **UNIQUE) == Completed()
+    assert (holders, place.run("SELECT FROM core.holders UNION ALL SELECT FROM core.unique_jobs")) == ([("j",)], [])
 
 
 def screen_early(context):
