@@ -35,7 +35,7 @@ def has_later_steps_to_name(app: Celery, steps: Sequence[Any]) -> bool:
 
 
 def name_later_steps(app: Celery, steps: Sequence[Any], *, is_last_named: bool) -> None:
-    """Give an ID to each task that has none and follows a step with chosen IDs. Modifies `steps`.
+    """Give an ID to each job that has none and follows a step with chosen IDs. Modifies `steps`.
 
     `is_last_named` says that the send has an ID for the last step.
     """
@@ -44,10 +44,18 @@ def name_later_steps(app: Celery, steps: Sequence[Any], *, is_last_named: bool) 
         if origin and not (is_last_named and position == len(steps) - 1):
             for index, task in enumerate(_list_tasks(step)):
                 options = task.setdefault("options", {})
-                if not normalize_id(options.get("task_id")):
-                    path = "\0".join((*origin, str(position), str(index), task["task"]))
+                if not normalize_id(options.get("task_id")) and (call := _describe_call(app, task)):
+                    path = "\0".join((*origin, str(position), str(index), call))
                     options["task_id"] = GeneratedId(uuid5(_NAMESPACE, path))
         origin = _find_origin(app, step) or origin
+
+
+def _describe_call(app: Celery, step: Any) -> str | None:
+    """Return what a step adds to its derived ID, or None if it is a plain task, whose every run has its own result."""
+    name: str = step["task"]
+    if (task := app._tasks.get(name)) is None:  # it may be plain, so calls that differ must not share a result
+        return f"{name}{tuple(step.get('args') or ())!r}{step.get('kwargs') or {}!r}"
+    return name if getattr(task, "is_job", False) else None
 
 
 def copy_canvas(app: Celery, canvas: Any) -> Any:

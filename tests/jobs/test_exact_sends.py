@@ -90,6 +90,10 @@ def define(shop):
         note(session, label, "ran")
         return 1
 
+    @shop.harness.app.task(name="echo", shared=False)
+    def echo(_, value):
+        return value
+
     @job(name="poll", shared=False, bind=True)
     def poll(self, job: Job, next_id: str | None, route: str = "") -> None:
         if next_id:
@@ -192,6 +196,15 @@ def test_steps_of_another_chain_run_again(shop, job_ids):
     for job_id in job_ids:
         labels = send_canvas(shop, "chain", name, job_id and f"{name} {job_id}")
     assert [shop.notes(label) for label in labels] == [["ran", "ran"]] * 2
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_plain_task_after_a_job_with_an_id_returns_its_own_result(shop, monkeypatch, is_known):
+    if not is_known:
+        monkeypatch.delitem(shop.harness.app.tasks, "echo")
+    first = shop.step.s(label="other").set(task_id=uuid4().hex)
+    results = [chain(first, shop.harness.app.signature("echo", [value])).delay().get(timeout=60) for value in (2, 3)]
+    assert results == [2, 3]
 
 
 def test_shared_step_gets_no_id_and_the_last_step_takes_that_of_the_chain(shop):
