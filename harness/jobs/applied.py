@@ -15,9 +15,10 @@ class FailedResult(EagerResult):
 
     is_read = False
 
-    def __init__(self, result: EagerResult, task: str) -> None:
+    def __init__(self, result: EagerResult, task: str, group_id: str | None) -> None:
         vars(self).update(vars(result))
         self._task = task
+        self._group_id = group_id
 
     def __getattribute__(self, name: str) -> Any:
         if name in ("state", "status", "result", "info", "traceback", "_cache"):  # every other method reads these
@@ -26,9 +27,14 @@ class FailedResult(EagerResult):
 
 
 def raise_unread(results: list[FailedResult]) -> None:
-    """Raise the error of the first result that nobody has read."""
+    """Raise the error of the first result that nobody has read.
+
+    One result stands for the others of its task or group, because `any()` and a group's `failed()` stop at the first.
+    """
+    read_tasks = {result._task for result in results if result.is_read}
+    read_groups = {result._group_id for result in results if result.is_read} - {None}
     for result in results:
-        if not result.is_read:
+        if result._task not in read_tasks and result._group_id not in read_groups:
             error: BaseException = vars(result)["_result"]
             error.add_note(_UNREAD.format(result._task))
             raise error

@@ -618,6 +618,17 @@ def invoice(fails: bool):
         decline()
 
 
+@harness.job(name="receipt")
+def receipt():
+    decline()
+
+
+@job
+async def checks_failed_group(store, call):
+    assert group(invoice.s(True), receipt.s()).apply().failed()
+    await store.add("closed")
+
+
 async def close_order(store, call, fails, read=None):
     result = invoice.apply((fails,))
     await store.add("closed")
@@ -631,6 +642,8 @@ variant("ignores_failed_job", close_order, True)
 variant("ignores_failed_job_with_own_commits", close_order, True, atomic=False)
 variant("checkpoints_after_failed_job", close_order, True, lambda call, _: checkpoint(call, 1))
 variant("ignores_successful_job", close_order, False)
+variant("checks_any_failed_job", close_order, True, lambda _, first: invoice.apply([True]) and first.failed())
+variant("checks_another_failed_job", close_order, True, lambda *_: receipt.apply().failed())
 variant("checks_failed_job", close_order, True, lambda _, result: result.failed())
 variant(
     "gets_error_of_job", close_order, True, lambda _, result: result.get(propagate=False, disable_sync_subtasks=False)

@@ -286,7 +286,7 @@ def test_merged_row_is_deleted(site):
     assert site.sql("SELECT state FROM statuses WHERE key = :key", "deletes_merged_row") == []
 
 
-@each("ignores_failed_job checkpoints_after_failed_job")
+@each("ignores_failed_job checks_another_failed_job checkpoints_after_failed_job")
 def test_unread_failure_of_an_applied_job_fails_its_caller(site, name):
     assert_dead(site, name, "permanent", "invoice.apply()")
 
@@ -296,7 +296,7 @@ def test_unread_failure_fails_a_caller_with_its_own_commits(site):
     assert (site.run(name), site.read_error(name)) == ("dead", "declined")
 
 
-@each("ignores_successful_job checks_failed_job gets_error_of_job")
+@each("ignores_successful_job checks_failed_job checks_any_failed_job checks_failed_group gets_error_of_job")
 def test_caller_that_has_missed_no_failure_succeeds(site, name):
     assert_done(site, name, ["closed"])
 
