@@ -6,6 +6,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import pytest
+from sqlalchemy import event
 
 from harness import UsageError
 from harness.outcomes.outcome import Completed, Dead
@@ -34,8 +35,13 @@ def tracing_peak():
         tracemalloc.stop()
 
 
-def test_message_reaches_the_wal_once(own_database, monkeypatch):
+@pytest.mark.parametrize("has_callbacks", [False, True])
+def test_checkpoints_write_the_message_to_the_wal_once(own_database, monkeypatch, has_callbacks):
+    commits = []
+
     def handler(session, job):
+        if has_callbacks:
+            event.listen(session, "after_commit", commits.append)
         for step in range(30):
             job.checkpoint(step)
 
@@ -46,7 +52,8 @@ def test_message_reaches_the_wal_once(own_database, monkeypatch):
         assert Runner(place, monkeypatch).run(handler, build_large_delivery()) == Completed()
         written = place.one("SELECT pg_current_wal_insert_lsn() - CAST(:start AS pg_lsn)", start=start)
         assert place.run("SELECT FROM core.inbox") == []
-    assert SIZE < written < 2 * SIZE
+    copies = 2 if has_callbacks else 1  # the last commit keeps one for a dead letter about its callbacks
+    assert (written // SIZE, len(commits) >= 30) == (copies, has_callbacks)
 
 
 @pytest.mark.parametrize("atomic", [True, False])

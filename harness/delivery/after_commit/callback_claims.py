@@ -41,9 +41,12 @@ def _get_renewer(database: Database, holders: Holders, lease: float) -> Renewer:
 
 
 class CallbackClaim:
-    """Writes the claim for the job in `context` to the transaction of `sql`. It is renewed while this object lives."""
+    """Writes the claim for the job in `context` to the transaction of `sql`. It is renewed while this object lives.
 
-    def __init__(self, context: Context, sql: DirectSql) -> None:
+    A checkpoint's claim is not `with_body`, or each would store the job's arguments again.
+    """
+
+    def __init__(self, context: Context, sql: DirectSql, *, with_body: bool = True) -> None:
         self._context = context
         self._number = Claim.new().number
         job = context.delivery.arrival
@@ -53,7 +56,8 @@ class CallbackClaim:
         if not self._is_written:
             return
         headers = job.message.headers | {CALLBACKS_OF: job.job_id, _CONTENT_TYPE: job.message.content_type}
-        message = replace(job.message, headers=headers, content_type=_UNDECODABLE)
+        body = job.message.body if with_body else b""
+        message = replace(job.message, body=body, headers=headers, content_type=_UNDECODABLE)
         arrival = replace(job, job_id=self._key.job_id, message=message, ordering_key=None, sequence=None)
         holder = context.holder._replace(generation=self._number, job_id=self._key.job_id)
         context.store.runs.start(sql, arrival, holder, NewFence(context.timeouts.fence_wait_ms, 0.0))

@@ -4,6 +4,9 @@ import json
 from typing import Any, NamedTuple
 
 from harness.core.errors import UsageError
+from harness.db.dbapi.direct import DirectSql
+from harness.schema.tables import Tables
+from harness.store.fence import Key
 
 _PREFIX = b"checkpoint "
 #: The most bytes of JSON in a state. Each checkpoint writes its whole state and reads it back.
@@ -36,6 +39,34 @@ class Checkpoint(NamedTuple):
         """Read the `result` column of a fence."""
         data = bytes(stored or b"")
         return cls(*json.loads(data.removeprefix(_PREFIX))) if data.startswith(_PREFIX) else cls()
+
+
+class RunningRow(NamedTuple):
+    """The inbox row from which a job resumes: its deliveries, its lease in seconds, and whether it is locked."""
+
+    deliveries: int
+    lease: float
+    is_locked: bool
+
+
+class Checkpoints:
+    """The statement that stores a checkpoint."""
+
+    def __init__(self, tables: Tables) -> None:
+        is_job = "consumer = %(consumer)s AND job_id = %(job_id)s"
+        self._keep = f"""WITH kept AS (
+                UPDATE {tables.processed_jobs.fullname}
+                SET state = 'waiting', processed_at = now(), result = %(checkpoint)s WHERE {is_job}
+            ) UPDATE {tables.inbox.fullname} SET deliveries = %(deliveries)s, dispatches = 1, relay_error = NULL,
+                available_at = now(), leased_until = clock_timestamp() + make_interval(secs => %(lease)s)
+            WHERE %(is_locked)s AND {is_job} RETURNING 1"""
+
+    def keep(self, sql: DirectSql, key: Key, checkpoint: bytes, row: RunningRow) -> bool:
+        """Turn a fence that this transaction holds into a waiting one with a checkpoint, and renew the job's row.
+
+        Return False if there was no locked row to renew.
+        """
+        return sql.first_row(self._keep, key._asdict() | row._asdict() | {"checkpoint": checkpoint}) is not None
 
 
 def _subtract_size(room: int, value: Any) -> int:
