@@ -4,10 +4,11 @@ import random
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 import tenacity.wait
-from sqlalchemy import ColumnElement, func, select, text, update
+from sqlalchemy import ColumnElement, Executable, Table, func, select, text, update
 from sqlalchemy.orm import Session
 
 from harness.failures import policy as wait
@@ -100,18 +101,7 @@ class Clock:
 
     def next(self, session: Session) -> tuple[Key, float] | None:
         """Return the next job's key and the seconds until it is due, or None if no job is waiting."""
-        t = self.table
-        due: Any = func.coalesce(t.c.leased_until, t.c.available_at)
-        # A job that went back to its queue without failing comes after the messages that were in it.
-        is_requeued = (t.c.generation != 0) & (func.jsonb_array_length(t.c.failures) == 0) & t.c.letter_id.is_(None)
-        is_in_line = t.c.relay_error.startswith(WAITS_FOR) & (t.c.available_at <= func.now()) & (due > func.now())
-        has_turn = t.c.sequence.is_(None) | text(f"({self.store.order.is_first(t.fullname)})")
-        row = session.execute(
-            select(t.c.job_id, t.c.consumer, func.extract("epoch", due - func.now()).label("due_in"))
-            .where(*self._mine(), is_in_line.is_not(True), has_turn)
-            .order_by(due, is_requeued, t.c.id)
-            .limit(1)
-        ).first()
+        row = session.execute(_select_next(self.store, self.service)).first()
         timed = None if row is None else (Key(row.job_id, row.consumer), max(0.0, float(row.due_in)))
         paced = limits.find_next_start(session, self.store, self.service, self.limits) if self.limits else None
         return min(filter(None, (timed, paced)), key=lambda found: found[1], default=None)
@@ -121,7 +111,9 @@ class Clock:
         t = self.table
         times = (t.c.created_at, t.c.available_at, t.c.leased_until)
         session.execute(
-            update(t).where(*self._mine()).values({column.name: column - seconds(duration) for column in times})
+            update(t)
+            .where(*_is_mine(t, self.service))
+            .values({column.name: column - seconds(duration) for column in times})
         )
         limits.advance(session, self.store, self.service, duration)
 
@@ -147,6 +139,23 @@ class Clock:
         found = session.scalar(select(is_due).where(t.c.job_id == key.job_id, t.c.consumer == key.consumer))
         return self.lease(session, key) if found else None
 
-    def _mine(self) -> Iterator[ColumnElement[bool]]:
-        yield self.table.c.service == self.service
-        yield self.table.c.xid == func.pg_current_xact_id()
+
+def _is_mine(inbox: Table, service: str) -> tuple[ColumnElement[bool], ...]:
+    return inbox.c.service == service, inbox.c.xid == func.pg_current_xact_id()
+
+
+@cache
+def _select_next(store: Store, service: str) -> Executable:
+    """Build the query for the next job once, which takes longer than running it."""
+    t = store.inbox.table
+    due: Any = func.coalesce(t.c.leased_until, t.c.available_at)
+    # A job that went back to its queue without failing comes after the messages that were in it.
+    is_requeued = (t.c.generation != 0) & (func.jsonb_array_length(t.c.failures) == 0) & t.c.letter_id.is_(None)
+    is_in_line = t.c.relay_error.startswith(WAITS_FOR) & (t.c.available_at <= func.now()) & (due > func.now())
+    has_turn = t.c.sequence.is_(None) | text(f"({store.order.is_first(t.fullname)})")
+    return (
+        select(t.c.job_id, t.c.consumer, func.extract("epoch", due - func.now()).label("due_in"))
+        .where(*_is_mine(t, service), is_in_line.is_not(True), has_turn)
+        .order_by(due, is_requeued, t.c.id)
+        .limit(1)
+    )

@@ -6,13 +6,13 @@ import math
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Self, cast
 from unittest.mock import patch
 
 from celery import Celery
 from celery.app.task import Context
-from sqlalchemy import Connection, func, select
+from sqlalchemy import Connection, Executable, func, select
 from sqlalchemy.orm import Session
 
 from harness.app import Harness
@@ -22,6 +22,7 @@ from harness.brokers.outbox import EVENT
 from harness.canvas.callbacks import has_callbacks
 from harness.core.errors import UsageError
 from harness.core.job_ids import JobId, normalize_id
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import get_harness, has_database
@@ -36,7 +37,7 @@ from harness.runtime import is_job
 from harness.schema.tables import outbox_service, tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import Key
-from harness.store.inbox import InboxRow, load_message
+from harness.store.inbox import Inbox, InboxRow, load_message
 from harness.testing import limits
 from harness.testing.application import django_connection, joined_sessions
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
@@ -368,11 +369,8 @@ class Jobs(Assertions):
 
     def _outbox(self) -> dict[int, Sent]:
         """Return the tasks that this transaction has written to the outbox, by row ID."""
-        inbox = self.harness.store.inbox
-        t = self.harness.store.inbox.table
-        mine = (t.c.service == outbox_service(self.settings.service), t.c.xid == func.pg_current_xact_id())
         with self._transaction() as session:
-            rows = session.execute(select(*inbox.columns).where(*mine, t.c.task != EVENT).order_by(t.c.id)).all()
+            rows = session.execute(_select_outbox(self.harness.store.inbox, self.settings.service)).all()
         return {row.id: decode_sent(self.app, BrokerMessage(load_message(row), False, WORKER), "inbox") for row in rows}
 
     def _take_outbox(self) -> list[Sent]:
@@ -397,7 +395,7 @@ class Jobs(Assertions):
         self._async.flush()
         try:
             with self.database.begin() as session:
-                self._check_same_transaction(session.scalar(select(func.now())))
+                self._check_same_transaction(DirectSql.of(session).first_row("SELECT now()", {})[0])
                 for row_id in self._diversion.list_rolled_back(session):
                     self._enqueued.pop(row_id, None)
                 yield session
@@ -409,6 +407,13 @@ class Jobs(Assertions):
         self._began = self._began or began
         if began != self._began:
             raise UsageError(_ENDED)
+
+
+@cache
+def _select_outbox(inbox: Inbox, service: str) -> Executable:
+    t = inbox.table
+    mine = (t.c.service == outbox_service(service), t.c.xid == func.pg_current_xact_id())
+    return select(*inbox.columns).where(*mine, t.c.task != EVENT).order_by(t.c.id)
 
 
 def _run_as_worker(task: Any, received: BrokerMessage, args: Any, kwargs: Any, current: CurrentDelivery) -> None:

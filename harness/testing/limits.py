@@ -8,6 +8,7 @@ from sqlalchemy.orm import Session
 
 from harness.arguments.validation import Arguments
 from harness.core.errors import UsageError
+from harness.db.dbapi.direct import DirectSql
 from harness.delivery import leases
 from harness.delivery.context import Context, MustWait
 from harness.delivery.types import JobSpec
@@ -29,6 +30,8 @@ def find_next_start(
     session: Session, store: Store, service: str, limits: Mapping[str, Limit]
 ) -> tuple[Key, float] | None:
     """Return the next job that a rate permits and the seconds until it does, or None if no job waits for one."""
+    if not store.waiters.list_names(DirectSql.of(session), service, "", 1, f"{RATE}:"):
+        return None
     t = store.inbox.table
     starts = []
     mine = (t.c.service == service, t.c.xid == func.pg_current_xact_id())
