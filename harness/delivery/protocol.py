@@ -56,6 +56,7 @@ def take_ownership(
     *,
     is_running: bool = False,
     is_patient: bool = False,
+    needs_message: bool = True,
     tripwire: Support | None = None,
 ) -> Held | NotOwner | OutOfTurn:
     """Take the fence as `state`, then the ordering key and the inbox row. Unless that succeeds, roll back.
@@ -63,7 +64,8 @@ def take_ownership(
     If another delivery holds the fence, this raises `FenceContended` at once. With `is_patient`, or for an eager job,
     it waits for `fence_wait` seconds and then raises a plain lock timeout. A job that `is_running`, between two
     checkpoints, waits in the same way, and keeps its turn although an earlier job has been replayed. Its row is only
-    locked, so that the next checkpoint need not store the message again.
+    locked, so that the next checkpoint need not store the message again. Unless the caller `needs_message`, a row that
+    stays is not read whole either.
     """
     delivery = context.delivery
     remember = context.timeouts.remember
@@ -78,7 +80,7 @@ def take_ownership(
             return NotOwner() if taken is None else Held(None, taken.result, taken.xid)
         if not is_running and (taken := _start_enqueued(context, sql, request)):
             return Held(None, taken.result, taken.xid)
-        return _take_relayed(context, sql, request, generation, is_running=is_running)
+        return _take_relayed(context, sql, request, generation, is_running=is_running, needs_message=needs_message)
     except DBAPIError as error:
         if waits or error.orig is None or not is_lock_timeout(error):
             raise
@@ -97,7 +99,7 @@ def _start_enqueued(context: Context, sql: DirectSql, request: FenceRequest) -> 
 
 
 def _take_relayed(
-    context: Context, sql: DirectSql, request: FenceRequest, generation: int, *, is_running: bool
+    context: Context, sql: DirectSql, request: FenceRequest, generation: int, *, is_running: bool, needs_message: bool
 ) -> Held | NotOwner | OutOfTurn:
     store = context.store
     key = request.key
@@ -112,7 +114,7 @@ def _take_relayed(
         # The row had its key's turn when it was sent, but may have lost the turn through a replay or an expired lease.
         if ordered and (turn := store.order.try_lock_key(sql.get_session(), key, generation)) is Turn.ours:
             failpoint("turn_taken", key.job_id)
-        if is_running:
+        if is_running or not (removes or needs_message):
             row = store.inbox.lock_running(sql, context.delivery.arrival, generation)
         else:
             with escaping(session := sql.get_session()):

@@ -94,7 +94,7 @@ def _acquire_together(context: Context, steps: Sequence[OptionStep], arguments: 
     """Acquire under the fence, so that a copy of a running job waits without holding anything."""
     with context.begin("acquire") as session:
         sql = DirectSql.of(session)
-        held = take_ownership(context, sql, FenceState.WAITING)
+        held = take_ownership(context, sql, FenceState.WAITING, needs_message=False)
         if not isinstance(held, Held):
             refused: Result | None = held
             raise Rollback
