@@ -82,7 +82,8 @@ def test_enqueue_joins_atomic(harness_jobs):
     assert not harness.enqueue(connection, credit_points.s(EMAIL, 1), job_id="100%").is_new
     with pytest.raises(ConflictingJob):
         harness.enqueue(credit_points, EMAIL, 2, job_id="100%")
-    harness.enqueue_many([credit_points.s(EMAIL, 2), credit_points.s(EMAIL, 4).set(ordering_key="key")])
+    harness.enqueue_many([credit_points.s(EMAIL, 1), credit_points.s(EMAIL, 4).set(ordering_key="key")])
+    harness.enqueue(credit_points, EMAIL, 1, ordering_key="key")
     Account.objects.create(email=EMAIL)
     harness_jobs.drain()
     assert Account.objects.get().points == 7

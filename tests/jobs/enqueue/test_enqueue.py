@@ -251,6 +251,28 @@ def test_enqueue_accepts_async_sessions(shop: Shop, driver: str) -> None:
     assert bytes(rows[0].body).startswith(b'[[], {"points": 3}')
 
 
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_open_transaction_holds_the_ordering_key_of_a_job_without_an_id(shop: Shop, driver: str) -> None:
+    def list_held() -> list[str]:
+        with shop.begin() as session:
+            return [key.job_id for key in shop.harness.store.key_locks.held(session, "tests")]
+
+    async def run() -> list[str]:
+        engine = create_async_engine(shop.url.set(drivername=f"postgresql+{driver}"))
+        async with engine.begin() as connection:
+            first = await shop.harness.enqueue(connection, shop.credit.s(), ordering_key="100%", delay=5)
+            with shop.begin() as session:
+                second = shop.harness.enqueue(session, shop.credit.s(), ordering_key="100%")
+                shop.harness.enqueue(session, shop.credit.s(), ordering_key="other")
+            assert list_held() == [second.job_id]
+        await engine.dispose()
+        return [first.job_id, second.job_id]
+
+    job_ids = asyncio.run(run())
+    assert [row.job_id for row in sorted(shop.rows(), key=lambda row: row.sequence)][:2] == job_ids
+    assert list_held() == []
+
+
 def test_concurrent_enqueues_of_one_id_insert_once(shop: Shop) -> None:
     """The second transaction waits for the first, then either finds the job or inserts it."""
     for ends, expected in (("commit", "waiting"), ("rollback", "enqueued")):
