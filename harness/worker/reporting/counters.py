@@ -70,12 +70,9 @@ class Histogram:
     total: float = 0.0
     exemplars: dict[int, tuple[str, float, float]] = field(default_factory=dict)
 
-    def add(self, seconds: float, job_id: str = "", at: float = 0.0) -> None:
-        bucket = bisect_left(BUCKETS, seconds)
-        self.counts[bucket] += 1
+    def add(self, seconds: float) -> None:
+        self.counts[bisect_left(BUCKETS, seconds)] += 1
         self.total += seconds
-        if job_id:
-            self.exemplars[bucket] = (job_id, seconds, at)
 
     def merge(self, other: "Histogram") -> None:
         self.counts = [one + two for one, two in zip(self.counts, other.counts, strict=True)]
@@ -93,11 +90,11 @@ class Counts:
     def add(self, key: Key, amount: float = 1) -> None:
         self.numbers[key] = self.numbers.get(key, 0) + amount
 
-    def observe(self, key: Key, seconds: float, job_id: str = "", at: float = 0.0) -> None:
+    def observe(self, key: Key, seconds: float) -> None:
         found = self.histograms.get(key)
         if found is None:
             found = self.histograms[key] = Histogram()
-        found.add(max(0.0, seconds), job_id, at)
+        found.add(max(0.0, seconds))
 
     def send(self, pipe: "Pipe") -> None:
         """Write and forget the values, until the pipe is full."""
