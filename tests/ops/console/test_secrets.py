@@ -39,6 +39,9 @@ KEY, CARD, TOKEN = "dummy-api-key", "dummy-card", "dummy-header"
 def charge(key: SecretStr, card: str, cents: int) -> None: ...
 
 
+def take_anything(**named): ...
+
+
 @pytest.fixture
 def sent(console, place):
     """A dead letter and a waiting job whose arguments, headers and errors contain secrets."""
@@ -246,7 +249,7 @@ def test_similar_names_are_not_masked():
 def test_credential_inside_a_value_is_masked_with_its_mentions(value):
     app = Celery(set_as_current=False)
     app.task(name="log_in", shared=False)(log_in)
-    app.task(name="pay", shared=False)(lambda value: None)
+    app.task(name="pay", shared=False)(take_anything)
     sent = message("a", value=value)
     sent.headers["kwargsrepr"] = repr({"value": value})
     masker = Masker.for_message(SimpleNamespace(app=app), "pay", sent)
@@ -394,7 +397,7 @@ def test_pickled_password_beyond_the_end_of_the_repr_is_masked(console, mask_mes
 
 
 def test_compressed_token_beyond_the_end_of_the_repr_is_masked(console, mask_message):
-    console.celery.task(name="other", shared=False)(lambda **named: None)
+    console.celery.task(name="other", shared=False)(take_anything)
     kwargs = {"text": "kim " * 500, "token": "dummy-token"}
     body, compression = compress(serialize([(), kwargs, {}], "pickle")[2], "zlib")
     shown = mask_message(body, "other", argsrepr="()", kwargsrepr=saferepr(kwargs, 1024), compression=compression)

@@ -283,7 +283,10 @@ def test_search_finds_an_argument_in_every_waiting_state(console, tab, open_tab,
     add(place, "text", message=message("text", account=1, city="北京", password="dummy-secret"))
     add_to_outbox(place, "mail-1")
     assert "tasks that this app does not define, which are masked" in tab.read("/jobs?id=to=kim")
-    console.celery.task(name="mail.send", shared=False)(lambda to: None)
+
+    @console.celery.task(name="mail.send", shared=False)
+    def send(to): ...
+
     assert tab.find("account=400") == sorted(states)
     assert tab.find("400") == sorted([*states, "other-value"])
     assert tab.find("account=4000 points=400") == ["other-value"]
