@@ -5,14 +5,14 @@ import dataclasses
 import logging
 import re
 import zlib
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
-from itertools import chain, count, repeat
+from itertools import chain, compress, count, islice, repeat
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple, TypeVar, get_origin
 
@@ -32,6 +32,7 @@ _EMPTY_CHECKSUM = zlib.crc32(ascii("[]").encode())
 _NOT_DECIMALS = levels.LEAVES - {Decimal}
 #: A shorter list of models is inspected faster one by one.
 _MANY_MODELS = 8
+_NO_MARKS = Marks()
 #: These return the same value in every process.
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
 #: Seconds by which a Unix time from a factory may differ from the present, as a deadline does.
@@ -81,17 +82,21 @@ def get_parts(value: Any) -> dict[str, Any]:
 
 
 def list_types(value: Any) -> list[type] | None:
-    """Return the types in a value that consists only of models, enums, dictionaries, lists, tuples and scalars."""
+    """Return the types in a value that consists only of models, dataclasses, enums, built-in containers and scalars."""
     return levels.list_types(value, _list_all_parts)
 
 
 def _list_all_parts(kind: type, values: list[Any]) -> Iterable[Any] | None:
     if issubclass(kind, Enum):
         return [each.value for each in values]
+    if kind in (set, frozenset):
+        return chain.from_iterable(values)
+    if hasattr(kind, "__pydantic_decorators__") and kind.__pydantic_decorators__.model_serializers:
+        return None  # such a function may write any attribute
+    if dataclasses.is_dataclass(kind) and not issubclass(kind, Iterable):
+        return [getattr(each, field.name, None) for field in dataclasses.fields(kind) for each in values]
     if not issubclass(kind, BaseModel):
         return levels.list_builtin_parts(kind, values)
-    if kind.__pydantic_decorators__.model_serializers:  # which may write any attribute
-        return None
     try:
         extras = list(filter(None, map(attrgetter("__pydantic_extra__"), values)))
     except AttributeError:  # a SQLModel row from a query
@@ -177,31 +182,19 @@ def _is_plain(value: Any) -> bool:
     return levels.LEAVES.issuperset(map(type, items)) or all(map(_is_plain, items))
 
 
-def _are_flat_models(value: Any) -> bool:
-    """Return whether a value is a long list of models that hold no further ones."""
-    if type(value) is not list or len(value) < _MANY_MODELS:
-        return False
-    if not all(map(_is_model_with_fields, set(map(type, value)))):
-        return False
-    types = list_types(value)
-    if types is None or any(issubclass(kind, BaseModel) for kind in set(types[1 + len(value) :])):
-        return False
-    return all(map(hasattr, value, repeat("__pydantic_fields_set__")))
-
-
 def _find_unset(value: Any, count_model: Callable[[], None] = lambda: None) -> Marks:
     if _is_plain(value):
         return {}
     value = _unwrap(value)
     if isinstance(value, Serialized):
         return getattr(value, "_marks", Marks())
-    if _are_flat_models(value):
-        parts = _find_unset_in_flat(value, count_model)
-    else:
-        parts = {}
-        for key, part in get_parts(value).items():
-            if type(part) not in levels.LEAVES and (found := _find_unset(part, count_model)):
-                parts[key] = found
+    if type(value) is list and len(value) >= _MANY_MODELS and (types := list_types(value)):  # so it has no cycle
+        has_models = any(issubclass(kind, BaseModel) for kind in set(types))
+        return _find_unset_in_lists([value], count_model)[0].copy() if has_models else {}
+    parts = {}
+    for key, part in get_parts(value).items():
+        if type(part) not in levels.LEAVES and (found := _find_unset(part, count_model)):
+            parts[key] = found
     marks: Marks = {"parts": parts} if parts else {}
     if _has_fields_set(value):
         marks |= _find_own_unset(value, parts)
@@ -210,18 +203,62 @@ def _find_unset(value: Any, count_model: Callable[[], None] = lambda: None) -> M
     return marks
 
 
-def _find_unset_in_flat(models: list[BaseModel], count_model: Callable[[], None]) -> dict[str, Marks]:
-    """Return the marks of each model by its index. Models with the same fields share one object."""
-    parts = {}
+def _find_unset_in_all(values: list[Any], count_model: Callable[[], None]) -> list[Marks]:
+    """Return the marks of each value, working on all the values of a class at once. Equal marks are one object."""
+    found = [_NO_MARKS] * len(values)
+    types = list(map(type, values))
+    for kind in set(types) - levels.LEAVES:
+        indexes = list(compress(count(), map({kind}.__contains__, types)))
+        alike = list(map(values.__getitem__, indexes))
+        if kind is list:
+            marks = _find_unset_in_lists(alike, count_model)
+        elif _sends_its_attributes(kind) and all(map(hasattr, alike, repeat("__pydantic_fields_set__"))):
+            marks = _find_unset_in_models(alike, count_model)
+        elif kind in (set, frozenset) and levels.LEAVES.issuperset(map(type, chain.from_iterable(alike))):
+            continue
+        else:
+            marks = [_find_unset(each, count_model) or _NO_MARKS for each in alike]
+        for index, each in zip(indexes, marks, strict=True):
+            found[index] = each
+    return found
+
+
+def _find_unset_in_lists(lists: list[list[Any]], count_model: Callable[[], None]) -> list[Marks]:
+    inner = _find_unset_in_all(list(chain.from_iterable(lists)), count_model)
+    if not any(inner):
+        return [_NO_MARKS] * len(lists)
+    remaining = iter(inner)
+    known: dict[tuple[int, ...], Marks] = {}
+    found = []
+    for size in map(len, lists):
+        items = list(islice(remaining, size))
+        if (shape := tuple(map(id, items))) not in known:
+            parts = {str(index): each for index, each in enumerate(items) if each}
+            known[shape] = {"parts": parts} if parts else _NO_MARKS
+        found.append(known[shape])
+    return found
+
+
+def _find_unset_in_models(models: list[BaseModel], count_model: Callable[[], None]) -> list[Marks]:
+    kind: type = type(models[0])
+    contents = list(map(vars, models))
+    columns = {}
+    for name in _read_class(kind).sent:
+        if any(column := _find_unset_in_all(list(map(dict.get, contents, repeat(name))), count_model)):
+            columns[name] = column
+    fields_sets = map(tuple, map(attrgetter("__pydantic_fields_set__"), models))
+    shapes = zip(fields_sets, *(map(id, column) for column in columns.values()), strict=True)
     known: dict[tuple[Any, ...], Marks] = {}
-    for index, model in enumerate(models):
-        shape = (type(model), *model.__pydantic_fields_set__)
-        if shape not in known:
-            known[shape] = _find_own_unset(model, {})
-        if found := known[shape]:
+    found = []
+    for index, shape in enumerate(shapes):
+        if (marks := known.get(shape)) is None:
+            parts = {name: column[index] for name, column in columns.items() if column[index]}
+            marks = known[shape] = Marks(parts=parts) if parts else Marks()
+            marks |= _find_own_unset(models[index], parts)
+        if "unset" in marks:
             count_model()
-            parts[str(index)] = found
-    return parts
+        found.append(marks)
+    return found
 
 
 def _find_own_unset(model: BaseModel, parts: dict[str, Marks]) -> Marks:
@@ -237,38 +274,67 @@ def _find_own_unset(model: BaseModel, parts: dict[str, Marks]) -> Marks:
     return marks
 
 
-def add_checksums(received: Any, marks: Marks) -> None:
-    """Record the unset values as a worker reads them, since validation may convert a default."""
-    received = _unwrap(received)
-    content = get_parts(received)
-    if "unset" in marks and isinstance(received, BaseModel):  # an attachment cannot be edited
-        marks["checksums"] = {name: checksum for name in marks["unset"] if (checksum := _checksum(content.get(name)))}
-    if parts := marks.get("parts"):
-        marks["parts"] = _add_checksums_to_parts(content, parts)
+def add_checksums(received: Any, marks: Marks) -> Marks:
+    """Return the marks with a record of the unset values as a worker reads them. Validation may convert a default."""
+    return _add_checksums_to_all([received], marks)[0]
 
 
-def _add_checksums_to_parts(content: dict[str, Any], parts: dict[str, Marks]) -> dict[str, Marks]:
-    """Return copies of `parts` with checksums. Models that share their marks go on doing so if their values agree."""
-    uses = Counter(map(id, parts.values()))
-    known: dict[tuple[int, ...], Marks] = {}
-    found = {}
-    for key, marks in parts.items():
-        part = content.get(key)
-        kind: type = type(part)
-        shape: tuple[int, ...] = ()
-        if uses[id(marks)] > 1 and _is_model_with_fields(kind):
-            shape = (id(marks), *map(_checksum, map(vars(part).get, marks.get("unset", ()))))
-        if not shape or shape not in known:
+def _add_checksums_to_all(values: list[Any], marks: Marks) -> list[Marks]:
+    """Return `marks` with the checksums of each value. Values whose checksums agree share one object."""
+    is_uniform = all(map(_sends_its_attributes, set(map(type, values))))
+    values = values if is_uniform else list(map(_unwrap, values))
+    contents = list(map(vars if is_uniform else get_parts, values))
+    parts = _add_checksums_to_parts(contents, marks["parts"]) if marks.get("parts") else [None] * len(values)
+    unset = marks.get("unset", ())
+    known: dict[tuple[Any, int], Marks] = {}
+    found = []
+    for value, content, inner in zip(values, contents, parts, strict=True):
+        is_compared = unset and (is_uniform or isinstance(value, BaseModel))  # an attachment cannot be edited
+        checksums = _list_checksums(content, unset) if is_compared else None
+        if (shape := (checksums, id(inner))) not in known:
             known[shape] = marks.copy()
-            with suppress(Exception):  # a value may be cyclic, and its `__str__` may raise anything
-                add_checksums(part, known[shape])
-        found[key] = known[shape]
+            if checksums is not None:
+                known[shape]["checksums"] = {name: each for name, each in zip(unset, checksums, strict=True) if each}
+            if inner:
+                known[shape]["parts"] = inner
+        found.append(known[shape])
     return found
 
 
+def _add_checksums_to_parts(contents: list[dict[str, Any]], parts: dict[str, Marks]) -> Sequence[dict[str, Marks]]:
+    """Return `parts` with the checksums of each of the `contents`. Parts that share their marks are read together."""
+    alike = defaultdict(list)
+    for key, marks in parts.items():
+        alike[id(marks)].append(key)
+    order: list[str] = []
+    found: list[Marks] = []
+    for keys in alike.values():
+        order += keys
+        found += _add_checksums_to_all([content.get(key) for key in keys for content in contents], parts[keys[0]])
+    known: dict[tuple[int, ...], dict[str, Marks]] = {}
+    results = []
+    for index in range(len(contents)):
+        own = found[index :: len(contents)]
+        if (shape := tuple(map(id, own))) not in known:
+            known[shape] = parts | dict(zip(order, own, strict=True))
+        results.append(known[shape])
+    return results
+
+
+def _list_checksums(content: dict[str, Any], names: Iterable[str]) -> tuple[int, ...] | None:
+    try:
+        return tuple(map(_checksum, map(content.get, names)))
+    except Exception:  # a value may be cyclic, and its `__str__` may raise anything
+        return None
+
+
 @lru_cache(_CACHED_CLASSES)
-def _is_model_with_fields(kind: type) -> bool:
-    return issubclass(kind, BaseModel) and not issubclass(kind, RootModel)
+def _sends_its_attributes(kind: type) -> bool:
+    """Return whether the parts of a class's instances are exactly their fields."""
+    if not issubclass(kind, BaseModel) or issubclass(kind, RootModel):
+        return False
+    fields = _read_class(kind)
+    return fields.sent == fields.names and kind.model_config.get("extra") != "allow"
 
 
 def restore_unset(value: Any, marks: Marks) -> None:

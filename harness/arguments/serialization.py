@@ -13,6 +13,7 @@ from datetime import date, time
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
+from itertools import chain, compress, repeat
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
@@ -22,11 +23,13 @@ from pydantic_core import to_jsonable_python
 from harness.arguments import edits, marks, models
 from harness.arguments.hints import find_schemas
 from harness.arguments.message import is_json
+from harness.core import levels
 
 #: Accept field names as well as aliases. Before pydantic 2.11, only a model's `populate_by_name` allows that.
 _BY_NAME: dict[str, Any] = {"by_name": True} if "validate_by_name" in pydantic.ConfigDict.__annotations__ else {}
 Adapter = pydantic.TypeAdapter[Any]
 _CACHED_ADAPTERS = 1024
+_SORT_ENCODER = json.JSONEncoder(sort_keys=True, default=repr)
 _KOMBU_TYPES = (bytes, date, time, Decimal, UUID)
 #: Serialization modes in order of preference: plain JSON or kombu's typed JSON,
 #: each with field aliases and then with field names.
@@ -109,12 +112,17 @@ def _dump(adapter: Adapter, given: Any, **exclusions: bool) -> _Dump | None:
             dumped = adapter.dump_python(given, mode=mode, **options)
             if mode == "python":
                 dumped = _to_kombu_json(dumped)
-            elif _has_own_serializer(adapter) or models.list_types(given) is None:  # otherwise it has no set
+            elif _has_own_serializer(adapter) or _may_have_set(given):
                 dumped = _sort_sets(given, dumped)
             received = _read_back(adapter, dumped)
             if _is_same(received, given):
                 return _Dump(dumped, received)
     return None
+
+
+def _may_have_set(value: Any) -> bool:
+    types = models.list_types(value)
+    return types is None or not {set, frozenset}.isdisjoint(types)
 
 
 def _read_back(adapter: Adapter, dumped: Any) -> Any:
@@ -178,7 +186,7 @@ def _find_marks(passed: Any, given: Any, dump: _Dump) -> marks.Marks:
         if models.has_lost_decimals(given, dump.received):
             found["decimals"] = list(models.find_decimals(given, dump.written))
     with suppress(Exception):  # a value may be cyclic
-        models.add_checksums(dump.received, found)
+        found = models.add_checksums(dump.received, found)
     return found
 
 
@@ -280,6 +288,8 @@ def is_unchanged(sent: Any, received: Any) -> bool:
 
 def _has_same_fields(sent: Any, received: Any) -> bool:
     """Compare every field and private attribute inside two values that `_is_same` has accepted."""
+    if type(sent) is type(received) is list and _are_identical(sent, received):
+        return True
     if is_dataclass(received) and _has_new_attribute(sent, received):
         return False
     parts, others = _get_state(sent), _get_state(received)
@@ -289,6 +299,40 @@ def _has_same_fields(sent: Any, received: Any) -> bool:
     has_value = isinstance(sent, Enum) or any("__eq__" in vars(base) for base in type(sent).__mro__[:-1])
     is_local = type(received) is type(sent) and not has_value
     return is_local or _is_same(sent, received) or (sent == received) is True
+
+
+def _are_identical(ones: list[Any], others: list[Any], levels_left: int = 20) -> bool:
+    """Compare all the state in two lists, a level at a time, which is fast. False may mean that this cannot tell."""
+    types = list(map(type, ones))
+    if not levels_left or types != list(map(type, others)):
+        return False
+    for kind in set(types):
+        is_kind = list(map({kind}.__contains__, types))
+        mine, theirs = list(compress(ones, is_kind)), list(compress(others, is_kind))
+        if kind in levels.LEAVES:
+            if mine != theirs:
+                return False
+            continue
+        # Each pair counts once, or values that refer to their parent would multiply at every level.
+        ids = zip(map(id, mine), map(id, theirs), strict=True)
+        pairs = dict(zip(ids, zip(mine, theirs, strict=True), strict=True))
+        state, other_state = (_list_state(kind, side) for side in zip(*pairs.values(), strict=True))
+        if state is None or other_state is None or not _are_identical(state, other_state, levels_left - 1):
+            return False
+    return True
+
+
+def _list_state(kind: type, values: tuple[Any, ...]) -> list[Any] | None:
+    """Return what these instances of one class consist of, or None if that is not known."""
+    if kind in (list, tuple):
+        return [*map(len, values), *chain.from_iterable(values)]
+    if kind is dict:
+        return [*map(len, values), *chain.from_iterable(values), *chain.from_iterable(map(dict.values, values))]
+    if issubclass(kind, pydantic.BaseModel):
+        names = ("__dict__", "__pydantic_extra__", "__pydantic_private__")
+        return [part for name in names for part in map(getattr, values, repeat(name), repeat(None))]
+    has_only_attributes = is_dataclass(kind) and not (hasattr(kind, "__slots__") or issubclass(kind, Iterable))
+    return list(map(vars, values)) if has_only_attributes else None
 
 
 def _has_new_attribute(sent: Any, received: Any) -> bool:
@@ -350,10 +394,17 @@ def _parts(value: Any, written: dict[Any, Any]) -> Iterable[Any]:
     """Return the part of `value` that corresponds to each key of `written`."""
     if isinstance(value, Mapping) and len(value) == len(written):
         return value.values()
-    fields = getattr(type(value), "__pydantic_fields__", {})
-    names = {field.serialization_alias or name: name for name, field in fields.items()}
+    kind: type = type(value)
+    names = _list_written_names(kind)
     return [getattr(value, names.get(key, str(key)), None) for key in written]
 
 
+@lru_cache(_CACHED_ADAPTERS)
+def _list_written_names(kind: type) -> dict[str, str]:
+    """Return the name of each field by the key under which it is written."""
+    fields = getattr(kind, "__pydantic_fields__", {})
+    return {field.serialization_alias or name: name for name, field in fields.items()}
+
+
 def _sort_key(value: object) -> str:
-    return json.dumps(value, sort_keys=True, default=repr)
+    return _SORT_ENCODER.encode(value)

@@ -1,6 +1,7 @@
 """Sending many models does little work for each."""
 
 import cProfile
+from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum
 from itertools import count
@@ -8,11 +9,11 @@ from typing import Any
 
 import pytest
 from celery import Celery
-from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, field_validator
+from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, TypeAdapter, field_validator
 
 from harness import Harness
 from harness.arguments import marks
-from harness.arguments.serialization import write_marked
+from harness.arguments.serialization import write_exactly, write_marked
 
 
 class Item(BaseModel):
@@ -28,12 +29,35 @@ def harness():
         yield Harness(app, service="costs", database_url="postgresql://127.0.0.1:1/unused")
 
 
-@pytest.mark.parametrize("given", [{"tags": ["a", "b"], "note": "b"}, {}], ids=["set", "unset"])
-def test_send_makes_few_calls_for_each_model(harness, given):
-    @harness.job(name="store", shared=False)
-    def store(items: list[Item]): ...
+class Cached(BaseModel):
+    id: int
+    _siblings: list[Any] = PrivateAttr([])
 
-    items = [Item(id=number, name="x", **given) for number in range(1000)]
+
+@dataclass
+class Row:
+    id: int
+
+
+class Basket(BaseModel):
+    item: Item
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        pytest.param(lambda number: Item(id=number, name="x", tags=["a", "b"], note="b"), id="set"),
+        pytest.param(lambda number: Item(id=number, name="x"), id="unset"),
+        pytest.param(lambda number: Basket(item=Item(id=number, name="x", tags=[], note=None)), id="nested"),
+        pytest.param(Row, id="dataclass"),
+    ],
+)
+def test_send_makes_few_calls_for_each_model(harness, build):
+    items = [build(number) for number in range(1000)]
+
+    @harness.job(name="store", shared=False)
+    def store(items: list[type(items[0])]): ...
+
     store.delay(items[:1])
     with cProfile.Profile() as profile:
         store.delay(items)
@@ -57,6 +81,14 @@ def test_send_reads_each_model_back_once(harness):
     validated.clear()
     store.delay(items)
     assert validated == [0, 1, 2]
+
+
+def test_changed_private_attribute_in_a_long_list_is_found():
+    adapter = TypeAdapter(list[Cached])
+    items = [Cached(id=number) for number in range(1000)]
+    assert write_exactly(adapter, items) == [{"id": number} for number in range(1000)]
+    items[700]._siblings = items
+    assert write_exactly(adapter, items) is items
 
 
 class Colour(Enum):
