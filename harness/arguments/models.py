@@ -301,7 +301,7 @@ def _add_checksums_to_all(values: list[Any], marks: Marks) -> list[Marks]:
     return found
 
 
-def _add_checksums_to_parts(contents: list[dict[str, Any]], parts: dict[str, Marks]) -> Sequence[dict[str, Marks]]:
+def _add_checksums_to_parts(contents: Sequence[Mapping[str, Any]], parts: dict[str, Marks]) -> list[dict[str, Marks]]:
     """Return `parts` with the checksums of each of the `contents`. Parts that share their marks are read together."""
     alike = defaultdict(list)
     for key, marks in parts.items():
@@ -321,7 +321,7 @@ def _add_checksums_to_parts(contents: list[dict[str, Any]], parts: dict[str, Mar
     return results
 
 
-def _list_checksums(content: dict[str, Any], names: Iterable[str]) -> tuple[int, ...] | None:
+def _list_checksums(content: Mapping[str, Any], names: Iterable[str]) -> tuple[int, ...] | None:
     try:
         return tuple(map(_checksum, map(content.get, names)))
     except Exception:  # a value may be cyclic, and its `__str__` may raise anything
