@@ -8,6 +8,8 @@ from harness import Unique
 from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.steps import OptionStep
+from harness.delivery.types import Claim
+from harness.failures.failure import Reason
 from harness.features.unique.step import UniqueStep
 from harness.outcomes.outcome import Completed, Deferred, Duplicate
 from harness.store.leases.holders import Holder
@@ -84,6 +86,14 @@ def screen_early(context):
 def test_early_screening_leaves_a_redelivery_to_the_executor(runner, place):
     assert screen_early(runner.build_context(replace(DELIVERY, redelivered=True), **UNIQUE)) is None
     assert place.state("j") is None
+
+
+def test_job_that_expires_after_its_early_screening_frees_its_key(runner, place):
+    delivery = replace(store_job(runner), claim=str(Claim.new()))
+    assert screen_early(runner.build_context(delivery, **UNIQUE)) is None
+    expired = replace(delivery, expires=place.one("UPDATE core.unique_jobs SET expires_at = now() RETURNING now()"))
+    assert runner.run(never, expired, **UNIQUE).reason is Reason.expired
+    assert place.run("SELECT FROM core.holders") == []
 
 
 def test_early_screening_leaves_an_outage_to_the_executor(runner, place):
