@@ -15,10 +15,13 @@ from harness.core.errors import ConfigError
 from harness.core.forks import PerProcess
 from harness.jobs.masking import Masker, without_values
 from harness.runtime import Runtime
+from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
 
 _django_lock = PerProcess(threading.RLock)
+#: The details of audit entries that say which action was taken, and nothing about a job.
+_ACTION_DETAILS: dict[str, tuple[str, ...]] = {Action.bulk: ("act", "action"), Action.muted: ("seconds",)}
 
 
 def import_task_modules(harness: Runtime) -> None:
@@ -88,5 +91,9 @@ def mask_audit_entry(entry: dict[str, Any]) -> dict[str, Any]:
 
 
 def present_audit_entry(entry: dict[str, Any], readable: bool) -> dict[str, Any]:
-    """Return an audit entry for display. Its job ID and details are removed unless payloads are `readable`."""
-    return mask_audit_entry(entry) if readable else entry | {"job_id": None, "details": {}}
+    """Return an audit entry for display. Unless payloads are `readable`, it says only which action was taken."""
+    if readable:
+        return mask_audit_entry(entry)
+    kept = _ACTION_DETAILS.get(entry["action"], ())
+    details = {name: value for name, value in entry["details"].items() if name in kept}
+    return entry | {"job_id": None, "details": details}

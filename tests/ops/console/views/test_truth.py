@@ -437,6 +437,20 @@ def test_probe_is_advised_only_to_a_user_who_may_start_it(console, tab, open_tab
     ]
 
 
+def test_auditor_without_payloads_reads_bulk_actions_and_unmutes(console, open_tab, admin, client, place):
+    letters = fail(console, *"abcde")
+    admin.review.replay_many(letters[:3])
+    discard = {"action": "discard", "expect": 2, "note": "tests", "rate": None}
+    assert client.post(f"{API}/dead-letters/bulk", json=discard).status_code == 202
+    bulk.drive(place.database, place.store, SERVICE, place.events)
+    for action in ("mute", "unmute"):
+        assert client.post("/causes/1", data={"act": action, "reason": "known"}).status_code == 303
+    auditor = open_tab(Permission.audit, Permission.platform)
+    auditor.read("/audit")
+    entries = [text.partition("\n")[0] for text in auditor.page.locator("tbody th").all_inner_texts()]
+    assert entries == ["unmuted an item", "muted an item", "discarded 2 dead letters", "replayed 3 dead letters"]
+
+
 def test_auditor_starts_at_the_audit_log(open_tab):
     auditor = open_tab(Permission.audit, Permission.platform)
     assert auditor.read("/").startswith("Audit log")
