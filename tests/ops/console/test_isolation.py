@@ -3,11 +3,16 @@
 Routes come from the OpenAPI document and forms from the handler table, so a new one is covered automatically.
 """
 
+import re
+
 import pytest
 
 from harness.ops.access.identity import Identity, Permission
+from harness.ops.letters import bulk
+from harness.ops.letters.causes import count_causes
 from harness.schema.tables import Tenants
 from tests.ops.console.isolation import CANARY, MEMBERSHIPS, build, check_isolation, member
+from tests.rigs.dead_letters import SERVICE
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +37,18 @@ def test_permissions_apply_per_group(start, place):
     assert codes == [403, 200]
     assert client.post("/causes/1", data={"act": "mute", "reason": "x"}).status_code == 403
     assert CANARY in member(console, "globex").get("/api/v1/causes").json()[0]["notes"][0]["text"]
+
+
+def test_probe_replays_the_tenants_on_which_its_user_may_act(start, place):
+    console = build(start, place)
+    own = [place.dead(f"a-{number}", tenant="acme") for number in range(1, 12)]
+    count_causes(place.database, place.store, SERVICE)
+    client = member(console, "acme,viewers")
+    (stamp,) = re.findall(r'name="stamp" value="(\w+)"', client.get("/causes/1").text)
+    assert client.post("/causes/1", data={"act": "probe", "stamp": stamp}).status_code == 303
+    bulk.drive(place.database, place.store, SERVICE, place.events)
+    replayed = place.run("SELECT id FROM core.dead_letters WHERE status = 'replayed' ORDER BY id")
+    assert [letter_id for (letter_id,) in replayed] == [3, *own[:9]]
 
 
 def test_clearance_applies_per_group():

@@ -25,7 +25,7 @@ from harness.ops.console.summaries import PROBE, find_edit
 from harness.ops.console.view import ROWS, Notice, Rendering, View
 from harness.ops.console.views import job_list, limits
 from harness.ops.console.views.editing import build_diff, list_literals, parse_arguments
-from harness.ops.console.views.letters import UNTIL, cause_filter, letter, letters, matching
+from harness.ops.console.views.letters import UNTIL, cause_filter, letter, letters, matching, select_probe
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.jobs import steer
 from harness.ops.jobs.rescheduling import Rescheduled
@@ -237,9 +237,7 @@ def _rendered_at(form: Form) -> datetime:
 
 
 def _probe(view: View, form: Form, ids: Sequence[int]) -> str:
-    found = view.reader.narrowed(Permission.replay, Permission.bulk).letters.select_pending(
-        cause_filter(view.causes.get(ids[0])), PROBE
-    )
+    found = select_probe(view, view.causes.get(ids[0]))
     fields = {name: form.get(name, "") for name in ("current_limits", "stamp")} | {"seen": str(len(found))}
     return _start_bulk(view, fields, ids, BulkRequest("replay", "As a probe"), PROBE)
 

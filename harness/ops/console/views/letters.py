@@ -359,7 +359,7 @@ def cause(view: View, cause_id: int) -> Rendering:
     affected = view.causes.affected(found)
     operation = active_bulk(view) or _find_unfinished_bulk(view, found)
     is_replaying = operation is not None and operation.state is ActState.running
-    oldest = view.reader.letters.select_pending(which, PROBE) if view.may("replay") else []
+    oldest = _select_oldest(view, found) if view.may("replay") else []
     buttons = get_cause_buttons(view, found, summary.is_safe and not found.retries, oldest, is_replaying=is_replaying)
     queues = view.reader.letters.find_queues([letter_id for letter_id, _ in oldest])
     if view.may("edit") and found.pending and not is_replaying and _is_misrouted(queues, {found.reason}):
@@ -411,6 +411,18 @@ def advise(view: View, found: Cause) -> FailureSummary:
 def cause_filter(cause: Cause) -> Filter:
     """Return the filter that selects a cause's dead letters."""
     return Filter(consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint)
+
+
+def select_probe(view: View, found: Cause) -> list[tuple[int, int]]:
+    """Return the ID and replay count of the oldest dead letters that this user may replay in bulk."""
+    return view.reader.narrowed(Permission.replay, Permission.bulk).letters.select_pending(cause_filter(found), PROBE)
+
+
+def _select_oldest(view: View, found: Cause) -> list[tuple[int, int]]:
+    """Return what a button without a confirmation would replay: a probe, or the only pending dead letter."""
+    if found.pending > PROBE and view.may("bulk"):
+        return select_probe(view, found)
+    return view.reader.letters.select_pending(cause_filter(found), PROBE)
 
 
 def _offer_current_limits(admin: Admin, reasons: set[str], ids: Sequence[int]) -> bool | None:
