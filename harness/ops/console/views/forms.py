@@ -166,12 +166,17 @@ def _check_selection(ids: Sequence[int], what: str = "dead letters") -> None:
         raise Refused(f"Select between 1 and {ROWS} {what}.")
 
 
-def _run_each(action: Callable[..., object]) -> None:
-    """Run `replay_many` or `discard_many`, and raise unless it succeeded for every dead letter."""
+def _run_each(view: View, action: Callable[..., object]) -> None:
+    """Run `replay_many` or `discard_many`, and raise unless it succeeded for every dead letter.
+
+    The skipped ones that are pending stay selected, as the page with the error shows them.
+    """
     results: dict[int, Result | Exception] = {}
     with requiring_audit():
         action(progress=results.__setitem__)
         errors = [each for each in results.values() if isinstance(each, Exception)]
+        if skipped := tuple(letter_id for letter_id, each in results.items() if isinstance(each, Refused)):
+            view.chosen = dict(view.reader.letters.select_pending(Filter(ids=skipped), len(skipped)))
         if len(errors) == len(results):
             raise errors[0]
     if errors:
@@ -187,7 +192,7 @@ def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
         which = ", ".join(risky[:3]) + (", …" if len(risky) > 3 else "")
         raise Refused(f"These may take effect a second time: {which}. Review them individually.")
     reason = form.get("reason") or None
-    _run_each(partial(view.reader.review.replay_many, ids, reason, seen=view.chosen, to=_destination(form)))
+    _run_each(view, partial(view.reader.review.replay_many, ids, reason, seen=view.chosen, to=_destination(form)))
     return "replaying"
 
 
@@ -201,7 +206,7 @@ def _ask_discard(view: View, form: Form, ids: Sequence[int]) -> Rendering:
 def _discard_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
     view.reader.require(Permission.discard)
     _check_selection(ids)
-    _run_each(partial(view.reader.review.discard_many, ids, form.get("reason", ""), seen=view.chosen))
+    _run_each(view, partial(view.reader.review.discard_many, ids, form.get("reason", ""), seen=view.chosen))
     return "discarding"
 
 

@@ -221,6 +221,17 @@ def test_selection_leaves_out_a_dead_letter_that_has_failed_again(console, tab, 
     assert [place.letter(each).status == "pending_review" for each in letters] == [True, True, False]
 
 
+def test_discard_of_a_selection_asks_again_only_about_what_it_skipped(console, tab, admin, place):
+    letters = fail(console, "again", "same")
+    tab.read("/dead-letters")
+    tab.select("again", "same")
+    tab.press("ask-discard")
+    fail_again(console, admin, letters[0], "again")
+    assert "Discard 1 dead letter?" in tab.press("discard-chosen", reason="tests")
+    tab.press("discard-chosen")
+    assert [place.letter(each).status for each in letters] == ["discarded", "discarded"]
+
+
 @pytest.mark.parametrize(
     ("path", "others", "button", "fields"),
     [
