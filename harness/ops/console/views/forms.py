@@ -25,7 +25,15 @@ from harness.ops.console.summaries import PROBE, find_edit
 from harness.ops.console.view import ROWS, Notice, Rendering, View
 from harness.ops.console.views import job_list, limits
 from harness.ops.console.views.editing import build_diff, list_literals, parse_arguments
-from harness.ops.console.views.letters import UNTIL, cause_filter, letter, letters, matching, select_probe
+from harness.ops.console.views.letters import (
+    UNTIL,
+    cause_filter,
+    count_failed_replays,
+    letter,
+    letters,
+    matching,
+    select_probe,
+)
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.jobs import steer
 from harness.ops.jobs.rescheduling import Rescheduled
@@ -192,7 +200,10 @@ def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
         which = ", ".join(risky[:3]) + (", …" if len(risky) > 3 else "")
         raise Refused(f"These may take effect a second time: {which}. Review them individually.")
     reason = form.get("reason") or None
-    _run_each(view, partial(view.reader.review.replay_many, ids, reason, seen=view.chosen, to=_destination(form)))
+    # A list counts only the replays that have failed. One that still waits is unchanged, and `to` can move it.
+    unchanged = {row.id: row.replays for row in rows if count_failed_replays(row) == view.chosen.get(row.id)}
+    seen = view.chosen | unchanged
+    _run_each(view, partial(view.reader.review.replay_many, ids, reason, seen=seen, to=_destination(form)))
     return "replaying"
 
 

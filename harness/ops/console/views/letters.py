@@ -272,7 +272,7 @@ def build_rows(view: View, rows: Sequence[Row], *, by_error: bool) -> list[dict[
     return [
         {
             "id": row.id,
-            "seen": row.replays - (row.status == "replayed"),  # the failure of a running replay is a change too
+            "seen": count_failed_replays(row),
             "job_id": row.job_id or f"dead letter {row.id}",
             "second": name_error(row) if by_error else in_one_line(view.name_arguments(row.task, row.arguments)),
             "tenant": row.tenant,
@@ -281,6 +281,11 @@ def build_rows(view: View, rows: Sequence[Row], *, by_error: bool) -> list[dict[
         }
         for row in rows
     ]
+
+
+def count_failed_replays(row: Row) -> int:
+    """Return the count that a selected row carries. Unlike `replays`, it changes when a running replay fails."""
+    return row.replays - (row.status == "replayed")
 
 
 def _label_row(row: Row, succession: str | None) -> StatusLabel | None:

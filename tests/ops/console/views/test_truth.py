@@ -221,6 +221,16 @@ def test_selection_leaves_out_a_dead_letter_that_has_failed_again(console, tab, 
     assert [place.letter(each).status == "pending_review" for each in letters] == [True, True, False]
 
 
+def test_selection_moves_a_replay_that_waits_in_an_unread_queue(console, tab, place):
+    fail(console, "lost", reason=Reason.unknown_task)
+    for queue in ("mistyped", "right"):
+        tab.read("/dead-letters")
+        tab.select("lost")
+        tab.page.get_by_label("To queue").fill(queue)
+        tab.press("replay-chosen")
+        assert place.waiting("lost").message.queue == queue
+
+
 def test_discard_of_a_selection_asks_again_only_about_what_it_skipped(console, tab, admin, place):
     letters = fail(console, "again", "same")
     tab.read("/dead-letters")
