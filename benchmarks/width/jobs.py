@@ -1,6 +1,7 @@
 """The cases that send jobs from Python. Each lasts until a real worker has committed them all."""
 
 import itertools
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ from benchmarks.width.measure import Case, Timer, timed
 from harness.dev.process import ProcessTree
 
 _TIMEOUT = 300
+_DJANGO_CASES = {"closures": "Django's on_commit() over one list", "blocks": "Django's atomic() blocks"}
 _accounts = itertools.count()
 
 
@@ -58,6 +60,11 @@ def list_cases(stage: Stage, size: int) -> Iterator[Case]:
         plain = until_done(_send_dictionaries, is_one_job=True)
         yield Case("Models in one message", 10 * size, until_done(_send_models, is_one_job=True), plain)
         yield Case("Models in an attachment", 10 * size, until_done(_attach_models, is_one_job=True), plain)
+    with _worker(stage, "wide_django"), _worker(stage, "wide_django_plain"):
+        for task_name, name in _DJANGO_CASES.items():
+            sends = (_send_by_name(task_name, queue) for queue in ("wide_django", "wide_django_plain"))
+            ours, plain = (until_done(send, is_one_job=True) for send in sends)
+            yield Case(name, 10 * size, ours, plain)
 
 
 @contextmanager
@@ -65,7 +72,8 @@ def _worker(stage: Stage, app: str) -> Iterator[None]:
     log = stage.folder / f"{app}.log"
     command = [sys.executable, "-m", "celery", "-A", f"benchmarks.apps.{app}", "worker", "--loglevel=INFO"]
     command += ["--concurrency=2", f"--hostname={app}@bench", "--without-gossip", "--without-mingle"]
-    process = ProcessTree(command, folder=ROOT, log=log)
+    settings = {"DJANGO_SETTINGS_MODULE": "benchmarks.apps.django_settings"} if "django" in app else {}
+    process = ProcessTree(command, folder=ROOT, log=log, env=os.environ | settings)
     try:
         process.wait_until(lambda: b" ready." in log.read_bytes(), 60, f"the {app} worker is ready")
         yield
@@ -80,6 +88,10 @@ def _take_accounts(count: int) -> Iterator[int]:
 
 def _delay(task: Any) -> Callable[[int], object]:
     return lambda count: [task.delay(account) for account in _take_accounts(count)]
+
+
+def _send_by_name(task: str, queue: str) -> Callable[[int], object]:
+    return lambda count: wide_plain.app.send_task(task, [count], queue=queue)
 
 
 def _group(task: Any) -> Callable[[int], object]:

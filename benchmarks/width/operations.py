@@ -56,7 +56,9 @@ class Site:
 
     def replay(self) -> None:
         letters = self.harness.dead_letters()
-        for letter in letters.list(task=next(_tasks), limit=1000):
+        if not (found := letters.list(task=next(_tasks), limit=1000)):
+            raise RuntimeError("There is no dead letter to replay.")
+        for letter in found:
             letters.replay(letter.id)
 
 
@@ -75,7 +77,8 @@ def _open_site(stage: Stage, rows: int) -> Iterator[Site]:
     place.database.dispose()
     (folder := stage.folder / f"site-{rows}").mkdir()
     load = Load(place, folder, stage.broker.url)
-    harness = Harness(Celery(SERVICE, set_as_current=False), database_url=place.url)
+    # HARNESS_DATABASE_URL names the stage's own database, and would override `database_url=`.
+    harness = Harness(Celery(SERVICE, set_as_current=False), sessions=place.database.engine)
     with (
         closing(harness),
         load.console() as url,
