@@ -266,7 +266,7 @@ def _describe_counts(operation: BulkAct) -> str:
         count = f"{'at least ' if retries.is_capped else ''}{number(retrying)}"
         how += f", {count} failed again and {'is' if retrying == 1 else 'are'} retrying"
     how += f", {number(operation.unconfirmed)} sent with no outcome reported" if operation.unconfirmed else ""
-    how += f", {number(operation.refused)} were handled elsewhere" if operation.refused else ""
+    how += f", {number(operation.refused)} handled elsewhere" if operation.refused else ""
     if operation.state == "running" or (operation.state == "done" and operation.replayed):
         rate = f", {operation.rate:g} per second" if operation.rate and operation.total > operation.rate else ""
         seconds = operation.waiting / operation.rate if operation.rate else 0

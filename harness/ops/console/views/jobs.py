@@ -28,6 +28,7 @@ from harness.store.waiting import JobFilter
 
 #: Maximum number of related dead letters, and of related waiting jobs.
 MAX_RELATED = 20
+_UNREPORTED = "Its worker has not reported them yet, or they are too large, or the history's settings leave them out."
 _ON_RUNNING = (Permission.view_payload, Permission.steer)
 
 
@@ -158,8 +159,14 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
         "result": job.runs[0].result if job.runs else None,
         "facts": facts,
         "arguments": arguments,
-        "unrecorded": explain_arguments(seen.arguments) if seen and is_explained else "",
+        "unrecorded": _explain_arguments(job) if is_explained else "",
     }
+
+
+def _explain_arguments(job: JobLife) -> str:
+    if job.unfinished:
+        return _UNREPORTED if job.unfinished.arguments is None else explain_arguments(job.unfinished.arguments)
+    return explain_arguments(job.runs[0].arguments) if job.runs else ""
 
 
 def _related(view: View, jobs: list[JobLife]) -> list[dict[str, str]]:

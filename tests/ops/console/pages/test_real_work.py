@@ -103,6 +103,7 @@ def test_run_now_runs_a_tracked_task_with_a_countdown(shop):
 def test_terminated_task_has_a_page_and_counts_in_the_trends(shop):
     shop.send("hang", "hung")
     shop.read("/jobs?id=hung", "Running for")
+    expect(shop.page.locator("main")).not_to_contain_text("not recorded")
     shop.confirm("Terminate…", "Terminate the task")
     expect(shop.page.locator("#told")).to_contain_text("Terminated.")
     expect(shop.page.locator(".life")).to_contain_text("Terminated by Ann: INC-812")
