@@ -158,7 +158,7 @@ class TaskLookup(Collaborator):
         workflow = self.find_workflow(job_id)
         runs = sorted(workflow.runs, key=lambda run: run.finished_at)
         states = {(run.task, run.job_id): run.outcome for run in runs}
-        states |= {(task.task, task.job_id): task.place for task in workflow.unfinished}
+        states |= {(task.task, task.job_id): task.place for task in workflow.unfinished if task.job_id != job_id}
         if named := [f"{task} {member}: {state}" for (task, member), state in states.items()][-MAX_NAMED:]:
             what = "This ID belongs to a group, or to a step that has no record of its own."
             raise WorkflowId(f"{what} The latest tasks of its workflow are {'; '.join(named)}.")

@@ -41,10 +41,10 @@ def job(view: View) -> Rendering:
     batches = None if stored else lookup.prepare_search(job_id)
     found = lookup.complete(job_id, stored, payload=True)
     workflow = lookup.find_workflow(job_id, found)
-    if not (found or workflow.runs or workflow.unfinished):
+    if not (found or workflow.runs or any(task.job_id != job_id for task in workflow.unfinished)):
         # A tracked task has no record between the end of its row and its worker's report, so its page keeps looking.
-        was_shown = view.is_refresh or view.notice is not None
-        return replace(search(view, lookup, job_id, batches), is_live=was_shown)
+        was_seen = view.is_refresh or view.notice is not None or bool(workflow.unfinished)
+        return replace(search(view, lookup, job_id, batches), is_live=was_seen)
     view.query = {**view.query, "id": job_id}
     acts = _get_buttons(view, found[0]) if found else []
     model = _describe_workflow(view, workflow) | {

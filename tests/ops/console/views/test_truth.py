@@ -3,6 +3,7 @@
 import html
 import re
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 from playwright.sync_api import expect
@@ -11,6 +12,7 @@ from harness import Limit
 from harness.failures.failure import Reason
 from harness.ops.access.identity import Permission
 from harness.ops.jobs import remote, search
+from harness.ops.jobs.unfinished import UnfinishedTask, UnfinishedTasks
 from harness.ops.letters import bulk
 from harness.ops.letters.causes import count_causes
 from harness.schema.relay_error import PAUSED, WAITS_FOR, WAITS_ITS_TURN
@@ -487,3 +489,11 @@ def test_refusal_links_to_a_page_that_its_user_may_open(open_tab, permission, he
     assert user.read("/trends").startswith("Not allowed")
     user.page.get_by_role("link").click()
     expect(user.page.locator("h1")).to_contain_text(heading)
+
+
+def test_page_of_a_task_that_only_an_outdated_sample_shows_keeps_looking(open_tab, monkeypatch):
+    taken = UnfinishedTask("just-taken", "mail", "queued", datetime.now(UTC), queue="payments")
+    monkeypatch.setattr(UnfinishedTasks, "list_all", lambda *_: [taken])
+    tab = open_tab(*Permission)
+    assert "belongs to a group" not in tab.read("/jobs?id=just-taken")
+    expect(tab.page.locator("body")).to_contain_text("Live")
