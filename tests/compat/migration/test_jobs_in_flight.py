@@ -22,7 +22,6 @@ def test_rolling_upgrade_accounts_for_every_job(broker, empty_database, redis_ur
     with OrderShop(empty_database, redis_url if broker == "redis" else broker, tmp_path) as shop:
         shop.clients = {name: shop.start_client(release) for name, release in releases.items()}
         old = shop.start_worker(releases["old"], "old,shop", 1)
-        migrations.upgrade(empty_database)
         shop.start_worker(releases["new"], "new,shop", 1)
         for queue in VERSIONS:
             shop.send_cases(queue)
@@ -44,6 +43,7 @@ def test_rolling_upgrade_accounts_for_every_job(broker, empty_database, redis_ur
         until(lambda: "Warm shutdown" in old.log.read_text(), 120, "the old worker is stopping")
         shop.gates.open(*(job.name for job in running))
         assert old.wait(120) == 0
+        migrations.upgrade(empty_database)  # only the last release's workers may run after this
         shop.start_worker(releases["new"], "old,later", 1)
 
         failed = [job for job in shop.sent if job.case == "failed"]
