@@ -36,12 +36,11 @@ def _complete(scope: Scope, session: Session, others: Filter, argument: Argument
     search = scope.store.dead_letters.search
     plain = _locate_in_plain_tasks(scope, argument.name)
     argument = replace(argument, positions=(*argument.positions, *plain))
-    ids = search.find_abbreviated(session, scope.service, others, argument)
-    ids += search.find_undecoded(session, scope.service, others)
-    ids += search.find_unnamed(session, scope.service, others, argument, [*scope.harness.app.tasks]) if reveal else []
+    known_tasks = [*scope.harness.app.tasks] if reveal else None
+    ids = search.find_undecided(session, scope.service, others, argument, known_tasks)
     found = {}
     unsearched = []
-    for letter in _load_summaries(scope, session, sorted({*ids})):
+    for letter in _load_summaries(scope, session, ids):
         call = _read_call(scope, session, letter) or _read_reprs(letter, argument)
         if call is None:
             if _may_take(scope, letter.task, argument.name):
