@@ -60,7 +60,12 @@ def read_tables(shop):
     return texts
 
 
+def handle(plan, card, text, order_id, **more): ...
+
+
 def read_pages(shop, letter_ids):
+    for name in {task for task, _ in CALLS.values()}:  # the console masks every argument of a task that it lacks
+        shop.client.task(name=name, shared=False)(handle)
     paths = ["/", "/runs", "/dead-letters", "/causes", "/inbox", "/system", "/trends", "/workers", "/schedule"]
     paths += [f"/jobs?state={state}" for state in ("running", "queued", "retrying", "scheduled")]
     paths += [f"/api/v1/{each}" for each in ("runs", "dead-letters", "causes", "inbox", "audit")]
