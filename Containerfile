@@ -1,6 +1,6 @@
 # The example's image. compose.yaml uses it for the worker, beat, relay, metrics, console, Flower and migrations.
 #   docker build -f Containerfile -t github-ledger .
-FROM docker.io/library/python:3.11.13-slim-bookworm AS build
+FROM docker.io/library/python:3.15.1-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /build
 COPY pyproject.toml constraints.txt README.md LICENSE pytest_job_harness.py ./
@@ -8,7 +8,7 @@ COPY alembic alembic
 COPY harness harness
 RUN python -m venv /opt/venv && /opt/venv/bin/pip install --constraint constraints.txt '.[metrics,alerts,console]' flower
 
-FROM docker.io/library/python:3.11.13-slim-bookworm
+FROM docker.io/library/python:3.15.1-slim-bookworm
 ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1
 COPY --from=build /opt/venv /opt/venv
 # Beat's volume inherits its owner from this mount point.

@@ -23,7 +23,7 @@ jobs:
         part: [1/3, 2/3, 3/3]
     # Debian: .ci/run installs RabbitMQ, chromium and pgbouncer from its packages, as root.
     container:
-      image: docker.io/library/python:3.11-bookworm
+      image: docker.io/library/python:3.15-bookworm
       options: --init --shm-size=1g
     steps:
       - uses: actions/checkout@v4
@@ -31,7 +31,7 @@ jobs:
           # The compatibility tests run earlier releases, which they take from the history.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # .ci/stranger installs the newest Python with it.
+      # .ci/stranger installs its own Python with it.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -41,19 +41,15 @@ jobs:
   short:
     runs-on: ubuntu-latest
     timeout-minutes: 20
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
-      - run: make test PYTHON=python${{ matrix.python }}
+          python-version-file: .python-version
+      - run: make test
 
   versions:
-    name: Python ${{ matrix.python }}, PostgreSQL ${{ matrix.postgres }}, ${{ matrix.lane }}
+    name: ${{ matrix.lane }}, PostgreSQL ${{ matrix.postgres }}
     runs-on: ubuntu-latest
     timeout-minutes: 60
     strategy:
@@ -61,13 +57,12 @@ jobs:
       matrix:
         # The lanes of tests/compat/versions/lanes.py.
         include:
-          - {lane: lowest, python: "3.11", postgres: 18}
-          - {lane: celery55, python: "3.12", postgres: 14}
-          - {lane: celery56, python: "3.13", postgres: 15}
-          - {lane: celery56-sqlalchemy21, python: "3.11", postgres: 16}
-          - {lane: celery57-sqlalchemy20, python: "3.12", postgres: 17}
-          - {lane: python314, python: "3.14", postgres: 18}
-          - {lane: latest, python: "3.15", postgres: 18}
+          - {lane: lowest, postgres: 18}
+          - {lane: postgres14, postgres: 14}
+          - {lane: postgres15, postgres: 15}
+          - {lane: postgres16, postgres: 16}
+          - {lane: postgres17, postgres: 17}
+          - {lane: latest, postgres: 18}
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/servers
@@ -77,13 +72,11 @@ jobs:
   macos:
     runs-on: macos-latest
     timeout-minutes: 30
-    env:
-      PYTHON: python3.11
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make demo
       - run: make .venv/.ready
       - run: .venv/bin/python -m pytest -m "not rabbitmq" tests/test_specification.py tests/dev/test_embedded.py

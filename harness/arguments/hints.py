@@ -6,6 +6,7 @@ import importlib
 import inspect
 import sys
 import typing
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from types import ModuleType, SimpleNamespace
@@ -44,35 +45,22 @@ def read_signature(
 ) -> inspect.Signature:
     """Return `inspect.signature(function)`, without failing on annotations that cannot be evaluated.
 
-    Those are strings, as with `from __future__ import annotations`. Python 3.14 allows them without that import.
+    Those are strings, as with `from __future__ import annotations`.
     """
     read = functools.partial(inspect.signature, function, follow_wrapped=follow_wrapped)
     with suppress(Exception):  # evaluating an annotation can raise anything
         return read(eval_str=eval_str)
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        written = read(annotation_format=Format.STRING)
-        with suppress(Exception):  # the annotations as written are the fallback
-            evaluated = read(annotation_format=Format.FORWARDREF).parameters
-            known = {name: each for name, each in evaluated.items() if not _has_forward_reference(each.annotation)}
-            return written.replace(parameters=[*(written.parameters | known).values()])
-        return written
-    return read()
+    written = read(annotation_format=Format.STRING)
+    with suppress(Exception):  # the annotations as written are the fallback
+        evaluated = read(annotation_format=Format.FORWARDREF).parameters
+        known = {name: each for name, each in evaluated.items() if not _has_forward_reference(each.annotation)}
+        return written.replace(parameters=[*(written.parameters | known).values()])
+    return written
 
 
 def _has_forward_reference(hint: Any) -> bool:
     parts = hint if isinstance(hint, list) else typing.get_args(hint)
     return isinstance(hint, typing.ForwardRef) or any(map(_has_forward_reference, parts))
-
-
-def read_annotation_texts(cls: type) -> dict[str, str]:
-    """Return the annotations of a class as strings, without evaluating them."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations
-
-        return get_annotations(cls, format=Format.STRING)
-    return {name: str(hint) for name, hint in inspect.get_annotations(cls).items()}
 
 
 def resolve(function: Callable[..., Any], annotation: Any) -> Any:

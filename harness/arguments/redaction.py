@@ -5,6 +5,7 @@ out of `argsrepr` or `kwargsrepr`. A name can also be inside a string, such as a
 work on decoded JSON and never modify their input.
 """
 
+import annotationlib
 import dataclasses
 import inspect
 import json
@@ -21,7 +22,6 @@ from urllib.parse import quote, quote_plus, unquote
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
-from harness.arguments.hints import read_annotation_texts
 from harness.arguments.reprs import MAX_REPR_LENGTH, Repr, split_entries, split_items
 from harness.core.escapes import locate_characters, restore_characters
 from harness.core.text import clean
@@ -284,7 +284,7 @@ def _field_hints(cls: type) -> dict[str, Any]:
     try:
         return get_type_hints(cls)
     except (NameError, TypeError):
-        return read_annotation_texts(cls)
+        return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
 
 
 def mask_by_signature(view: Mapping[str, Any], signature: inspect.Signature, skip: int = 0) -> dict[str, Any]:

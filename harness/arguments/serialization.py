@@ -25,8 +25,6 @@ from harness.arguments.hints import find_schemas
 from harness.arguments.message import is_json
 from harness.core import levels
 
-#: Accept field names as well as aliases. Before pydantic 2.11, only a model's `populate_by_name` allows that.
-_BY_NAME: dict[str, Any] = {"by_name": True} if "validate_by_name" in pydantic.ConfigDict.__annotations__ else {}
 Adapter = pydantic.TypeAdapter[Any]
 _CACHED_ADAPTERS = 1024
 _SORT_ENCODER = json.JSONEncoder(sort_keys=True, default=repr)
@@ -223,7 +221,7 @@ def readable(adapter: Adapter, value: Any) -> Any:
     except pydantic.ValidationError:
         pass
     try:
-        return adapter.validate_json(json.dumps(value), **_BY_NAME)
+        return adapter.validate_json(json.dumps(value), by_name=True)
     except (ValueError, TypeError, RecursionError):
         return value
 

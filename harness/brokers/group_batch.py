@@ -47,7 +47,7 @@ class GroupBatch:
             self._bytes += size
             if not self._is_watched:
                 self._is_watched = True
-                with suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
+                with suppress(RuntimeError):  # Python starts no thread while it is shutting down
                     _thread.start_new_thread(self._store_in_pause, ())
 
     def _store_in_pause(self) -> None:

@@ -19,7 +19,7 @@ from kombu.utils.json import dumps, loads
 from redis import Redis
 from redis.exceptions import ClusterCrossSlotError, MovedError, NoPermissionError, RedisError, ResponseError
 
-from harness.brokers import redis_backports, sentinel
+from harness.brokers import sentinel
 from harness.brokers.messages import ExactMessage, RecordsQueue
 from harness.brokers.redis_fetch import Fetch, is_readable, parse_entry, wrapped
 
@@ -218,7 +218,7 @@ class PrefixedClient(_Readable, kombu_redis.PrefixedStrictRedis):
     """The client for the `global_keyprefix` transport option."""
 
 
-class RedisChannel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
+class RedisChannel(RecordsQueue, kombu_redis.Channel):
     """A channel that fetches atomically. `fetch` is None if scripts are not allowed or `ack_emulation` is off."""
 
     Message = RedisMessage
@@ -336,7 +336,7 @@ class RedisChannel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
         super().close()
 
 
-class RedisPoller(redis_backports.Poller):  # type: ignore[misc]
+class RedisPoller(kombu_redis.MultiChannelPoller):
     """A poller that also sends heartbeats and reads invalidation messages."""
 
     def maybe_refresh_binding_expiry(self) -> None:
@@ -367,7 +367,7 @@ class RedisPoller(redis_backports.Poller):  # type: ignore[misc]
             connection.disconnect()  # kombu reconnects when the channel has capacity
 
 
-class RedisTransport(redis_backports.Transport):  # type: ignore[misc]
+class RedisTransport(kombu_redis.Transport):
     """The Redis transport that uses this module's channel and poller."""
 
     Channel = RedisChannel

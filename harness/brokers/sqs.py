@@ -19,7 +19,7 @@ class MarksRedelivery:
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         if received := (self.delivery_info or {}).get("sqs_message"):
-            # Without the attribute, as in kombu 5.5's blocking loop, every delivery has to be counted.
+            # Without the attribute, every delivery has to be counted.
             count = received.get("Attributes", {}).get("ApproximateReceiveCount")
             self.delivery_info["redelivered"] = str(count) != "1"
 
@@ -27,8 +27,8 @@ class MarksRedelivery:
 class KeepsPolling:
     """Channel mixin that treats a failed poll as an empty one. Throttling and expired credentials pass by themselves.
 
-    kombu raises an error that stops the worker. It replaces a server error or a timeout with a list, on which version
-    5.7 then fails too.
+    kombu raises an error that stops the worker. It replaces a server error or a timeout with a list, on which it then
+    fails too.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

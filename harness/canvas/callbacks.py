@@ -21,7 +21,7 @@ from celery.utils.serialization import get_pickleable_exception
 
 from harness.arguments.validation import find_shape_error
 from harness.brokers.messages import CANCELLED, REPLAY, SENT_AT, BrokerMessage, decode_payload
-from harness.canvas import chords, lost_results, redis_chords, step
+from harness.canvas import chords, lost_results, step
 from harness.canvas.builtins import MAP
 from harness.canvas.correlation import correlated
 from harness.canvas.errbacks import failing
@@ -385,8 +385,6 @@ def fail(job: FinishedJob, error: BaseException, traceback: str, state: str = st
     def mark() -> None:
         # Never overwrite a success: a malformed message can carry another task's ID.
         keep = stored and not job.has_result()
-        if request.chord and not redis_chords.prepare_count(backend, request, state):
-            request.chord = None
         mark_as_failure(backend, request, error, traceback, call_errbacks=False, store_result=keep, state=state)
 
     with failing(request, error):

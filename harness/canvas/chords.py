@@ -57,8 +57,7 @@ def complete_member(job: FinishedJob, result: Any, is_duplicate: bool, store: Ca
             return True  # probably counted already; counting twice would send the body too early
         store_marks(backend, request, result)
         store()
-        if redis_chords.prepare_count(backend, request, SUCCESS):
-            backend.on_chord_part_return(request, SUCCESS, result)
+        backend.on_chord_part_return(request, SUCCESS, result)
         return not (is_duplicate and redis_chords.is_claimed(backend, request.group))
 
     deadline = time.monotonic() + redis_chords.get_claim_timeout(backend, body) + seconds if is_duplicate else 0.0

@@ -39,5 +39,5 @@ def read_enabled(conf: Any, overrides: Mapping[str, Any]) -> bool:
 
 
 def override_setting(conf: Any, name: str, value: Any) -> None:
-    """Change a Celery setting. Before Celery 5.7, a namespaced key such as `CELERY_BEAT_SCHEDULE` hides a plain one."""
+    """Change a Celery setting, also under the key that the project has given it, such as `CELERY_BEAT_SCHEDULE`."""
     conf[name] = conf[project_keys(conf).get(name, name)] = value

@@ -35,7 +35,7 @@ def untraced() -> Iterator[None]:
 def _find_unsampled_sentry_span() -> Any:
     """Return the class of an unsampled span if Sentry streams spans. Otherwise it sends none outside a transaction."""
     sentry: Any = sys.modules.get("sentry_sdk")
-    if not hasattr(sentry, "get_client"):  # version 1, or another thread is importing it
+    if not hasattr(sentry, "get_client"):  # it is unused, or another thread is importing it
         return None
     spans = sys.modules.get("sentry_sdk.traces")
     if not hasattr(sentry, "start_transaction"):  # version 3 always streams

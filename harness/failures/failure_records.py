@@ -7,7 +7,7 @@ literal or a subscript. In `get()`, it only gives the result the type `object`.
 from typing import TYPE_CHECKING, Any, NotRequired
 
 if TYPE_CHECKING:
-    from typing_extensions import ReadOnly, TypedDict
+    from typing import ReadOnly, TypedDict
 
     class ErrorFields(TypedDict, closed=True):
         """The part of a record that comes from its `Failure`. `kind` is the value of a `Kind`."""

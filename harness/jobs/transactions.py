@@ -74,6 +74,6 @@ def find_early_commit(job: type[Task], signature: Signature, methods: tuple[str,
     code = getattr(inspect.unwrap(job.run), "__code__", None)
     for load, attribute in pairwise(dis.get_instructions(code) if names and code else ()):
         is_job = load.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and load.argval in names
-        if is_job and attribute.opname in ("LOAD_ATTR", "LOAD_METHOD") and attribute.argval in methods:
+        if is_job and attribute.opname == "LOAD_ATTR" and attribute.argval in methods:
             return str(attribute.argval)
     return None

@@ -271,11 +271,10 @@ _READERS = {kind: attrgetter(*names) for kind, names in _FIELDS.items()}
 
 
 def get_sentry_client() -> Any:
-    """Return the application's client from sentry-sdk 1, 2 or 3, or None if Sentry is not initialised."""
-    if (sentry := sys.modules.get("sentry_sdk")) is None:  # an application that uses it has already imported it
+    """Return the application's client from sentry-sdk, or None if Sentry is not initialised."""
+    sentry: Any = sys.modules.get("sentry_sdk")  # an application that uses it has already imported it
+    if not hasattr(sentry, "get_client"):  # another thread may be importing it
         return None
-    if not hasattr(sentry, "get_client"):
-        return sentry.Hub.current.client if hasattr(sentry, "Hub") else None  # another thread may be importing it
     return sentry.get_client() if sentry.get_client().is_active() else None
 
 

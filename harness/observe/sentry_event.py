@@ -32,8 +32,7 @@ def capture_dead_letter(event: JobDead, options: Mapping[str, Any]) -> None:
     """Send the event through the current client, which has these `options`."""
     stack = get_stack(event) or read_stack(event.traceback, event.error_type, event.message)
     summary = f"{event.task}: dead letter {event.dead_letter_id} ({event.reason})"
-    new_scope = getattr(sentry_sdk, "new_scope", None) or vars(sentry_sdk)["push_scope"]
-    with new_scope() as scope:
+    with sentry_sdk.new_scope() as scope:
         scope.add_event_processor(_drop_arguments)
         scope.fingerprint = ["harness", event.consumer, str(event.reason), event.fingerprint]
         for key, value in (

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from amqp.exceptions import ResourceLocked
 from celery.worker.consumer.control import Control
+from celery.worker.consumer.delayed_delivery import DelayedDelivery
 from kombu.exceptions import InconsistencyError
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ def adjust_steps(consumer: Consumer) -> None:
     for step in consumer.steps:
         if isinstance(step, Control):
             step.start = partial(_start_control, step, step.start)
-        elif hasattr(step, "_setup_delayed_delivery"):  # `DelayedDelivery`, which Celery 5.4 lacks
+        elif isinstance(step, DelayedDelivery):
             step.start = partial(_start_delayed_delivery, step, step.start)
 
 

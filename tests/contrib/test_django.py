@@ -6,7 +6,6 @@ import subprocess
 import sys
 from contextlib import closing
 
-import django
 import pytest
 from celery import Celery
 from sqlalchemy import make_url
@@ -124,7 +123,7 @@ def test_migrate_through_another_alias_of_the_database_creates_the_tables(empty_
     "variant",
     [
         pytest.param("psycopg2 persistent router", marks=pytest.mark.slow),
-        pytest.param("pool", marks=pytest.mark.skipif(django.VERSION < (5, 1), reason="needs Django 5.1")),
+        "pool",
         pytest.param("pgbouncer", marks=pytest.mark.pgbouncer),
     ],
 )

@@ -1,7 +1,6 @@
-"""Since Python 3.14, a hint may name an import under `TYPE_CHECKING` without `from __future__ import annotations`."""
+"""A hint may name an import under `TYPE_CHECKING` without `from __future__ import annotations`."""
 
 import os
-import sys
 
 import pytest
 
@@ -68,12 +67,11 @@ if __name__ == "__main__":
     notify.apply_async(("account-7", "hush", ["hush"]), task_id="notify")
     sign_in.apply_async(({"word": "hush"},), task_id="sign_in")
 """
-HEADER = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
 
 
 @pytest.fixture
 def run(database, state, tmp_path):
-    (tmp_path / "shop.py").write_text(HEADER + APP)
+    (tmp_path / "shop.py").write_text(APP)
     environment = os.environ | {"DATABASE_URL": database}
     worker = Forked(["-A", "shop", "worker", "-c", "1"], tmp_path, environment, tmp_path / "worker.log")
 

@@ -46,11 +46,6 @@ PATCHES = (
         ["core/loggers.py"], "The class of the harness's loggers, to ignore `disable_existing_loggers`", "Those loggers"
     ),
     Patch(
-        ["worker/backports.py", "brokers/redis_backports.py"],
-        "Behaviour that later Celery and kombu releases have fixed",
-        "The worker",
-    ),
-    Patch(
         ["worker/early_acks.py"],
         "The worker's `_process_task`, a request's `on_accepted` and the prefork pool's `_maintain_pool`",
         "Workers on `harness://`",

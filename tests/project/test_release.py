@@ -24,14 +24,17 @@ def test_changelog_starts_with_this_version():
     assert released[0] == harness.__version__
 
 
-def test_ci_runs_every_lane_and_declared_python():
+def test_ci_runs_every_lane():
     entries = read_matrix("ci.yaml", "versions")["include"]
-    assert entries == [
-        {"lane": name, "python": lane.python or "3.11", "postgres": lane.postgres or 18} for name, lane in LANES.items()
-    ]
-    declared = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))
-    assert {entry["python"] for entry in entries} == set(declared)
-    assert read_matrix("ci.yaml", "short")["python"] == declared
+    assert entries == [{"lane": name, "postgres": lane.postgres or 18} for name, lane in LANES.items()]
+
+
+def test_every_file_names_the_same_python():
+    version = (ROOT / ".python-version").read_text().strip()
+    assert PROJECT["requires-python"] == f">={version}"
+    assert re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"])) == [version]
+    for file in (ROOT / "Containerfile", WORKFLOWS / "ci.yaml"):
+        assert set(re.findall(r"library/python:(3\.\d+)", file.read_text())) == {version}
 
 
 @pytest.mark.process

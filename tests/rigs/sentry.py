@@ -1,4 +1,4 @@
-"""Read what sentry-sdk 1, 2 and 3 send. Version 3 streams spans, and the others send them in a transaction."""
+"""Read what sentry-sdk 2 and 3 send. Version 3 streams spans, and version 2 sends them in a transaction."""
 
 from typing import Any
 
@@ -15,10 +15,6 @@ class Recorder(sentry_sdk.Transport):
     def on_event(self, event: dict[str, Any]) -> None: ...
 
     def on_span(self, span: dict[str, Any]) -> None: ...
-
-    def capture_event(self, event: Any) -> None:
-        """Receive an error from version 1."""
-        self.on_event(event)
 
     def capture_envelope(self, envelope: Any) -> None:
         if event := envelope.get_event():

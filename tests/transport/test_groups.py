@@ -118,7 +118,7 @@ def test_batch_fails_as_a_single_send_does(site, no_pause, monkeypatch, options)
 
 @pytest.mark.parametrize("size", [3, 6])
 def test_group_that_follows_a_task_survives_a_failed_commit(site, no_pause, monkeypatch, size):
-    """Since 5.7, Celery retries each of a callback's messages by itself."""
+    """Celery retries each of a callback's messages by itself."""
     monkeypatch.setattr(group_batch, "MOST_MESSAGES", 3)
     fail_sends(monkeypatch, 2)
     as_callback = getattr(site.app.amqp, "_retry_publish", lambda publish, **options: publish(**options))

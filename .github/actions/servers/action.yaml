@@ -1,16 +1,15 @@
 name: Servers
-description: Install Python 3.11, the servers that are not embedded, and micromamba for other versions.
+description: Install Python, the servers that are not embedded, and micromamba for other versions.
 
 runs:
   using: composite
   steps:
     - uses: actions/setup-python@v5
       with:
-        python-version: "3.11"
+        python-version-file: .python-version
     - uses: mamba-org/setup-micromamba@v2
     - shell: bash
       run: |
-        echo PYTHON=python3.11 >>"$GITHUB_ENV"
         sudo apt-get update -qq
         sudo apt-get install -y -qq --no-install-recommends rabbitmq-server pgbouncer
         sudo systemctl stop rabbitmq-server pgbouncer  # the tests start their own

@@ -8,7 +8,6 @@ import _thread
 import asyncio
 import atexit
 import logging
-import sys
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -229,8 +228,6 @@ def stop_clients(**_: object) -> None:
 
 def _find_current_loop() -> asyncio.AbstractEventLoop | None:
     """Return the loop that is set in this thread, without creating one."""
-    if sys.version_info < (3, 14):
-        return getattr(getattr(asyncio.get_event_loop_policy(), "_local", None), "_loop", None)
     try:
         return asyncio.get_event_loop()
     except RuntimeError:

@@ -80,7 +80,7 @@ class Watchdog:
         """Give a driver's connection a deadline, if the context has a timeout."""
         if seconds := TIMEOUT.get():
             detect_fork()
-            with self._lock, suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
+            with self._lock, suppress(RuntimeError):  # Python starts no thread while it is shutting down
                 self._deadlines[raw] = time.monotonic() + seconds
                 if not self._is_running:
                     start_native_thread(self._run)

@@ -147,7 +147,7 @@ class SilenceDetector:
             with self._lock:
                 self._uses[raw] = _Use(database, job)
                 if not self._is_running:
-                    with suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
+                    with suppress(RuntimeError):  # Python starts no thread while it is shutting down
                         start_native_thread(self._run)
                         self._is_running = True
 

@@ -43,7 +43,7 @@ ALWAYS_PASSIVE = ("celery", "harness")
 class SavedScope:
     """Carries a handler's Sentry tags and breadcrumbs to its job's events, which are reported after the commit.
 
-    Does nothing without sentry-sdk 2 or later.
+    Does nothing without sentry-sdk.
     """
 
     def __init__(self) -> None:
@@ -251,8 +251,7 @@ def _find_active_receiver(task: Any, passive: Sequence[str]) -> str | None:
 
 
 def _would_sentry_lose_data() -> bool:
-    """Return whether Sentry records spans, or is version 1, whose scopes `SavedScope` cannot carry."""
+    """Return whether Sentry records spans."""
     if (client := get_sentry_client()) is None:
         return False
-    is_tracing = any(client.options.get(name) is not None for name in ("traces_sample_rate", "traces_sampler"))
-    return is_tracing or not hasattr(sys.modules["sentry_sdk"], "isolation_scope")
+    return any(client.options.get(name) is not None for name in ("traces_sample_rate", "traces_sampler"))

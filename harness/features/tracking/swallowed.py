@@ -83,7 +83,7 @@ def prepare_replay(task: Any, headers: Any) -> None:
 def keep_stored_results(backend: type[Any]) -> None:
     """Keep a class of result backend from storing the states of a task that has already returned.
 
-    `ignore_result` is not enough: it does not cover `update_state()`, retries or, before Celery 5.6, failures.
+    `ignore_result` is not enough: it does not cover `update_state()` or retries.
     """
     store_result = backend.store_result
 

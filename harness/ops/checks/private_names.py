@@ -60,8 +60,6 @@ PRIVATE_NAMES = {
     "django.db.backends.utils": {"execute_wrappers": "the checks of a job's statements"},
     "django.db.transaction": dict.fromkeys(("atomic_blocks", "needs_rollback"), "detection of a rolled-back job"),
 }
-#: The names above that older supported versions of their library lack, and the version that added them.
-ADDED_IN = dict.fromkeys(("_retry_worker_lost", "_success_was_stored", "_flush_brpop_reauth"), (5, 7))
 
 
 @check(
@@ -75,14 +73,8 @@ ADDED_IN = dict.fromkeys(("_retry_worker_lost", "_success_was_stored", "_flush_b
 def private_names(facts: Facts) -> Iterator[Observation]:
     for module, purposes in PRIVATE_NAMES.items():
         if (used := find_used_names(module)) is not None:
-            for name in sorted(list_expected_names(module) - used):
+            for name in sorted(purposes.keys() - used):
                 yield f"{module} no longer uses {name}, which the harness needs for {purposes[name]}."
-
-
-def list_expected_names(module: str) -> set[str]:
-    """Return the names that the installed version of an imported module should use."""
-    library = sys.modules[module.partition(".")[0]]
-    return {name for name in PRIVATE_NAMES[module] if name not in ADDED_IN or library.VERSION[:2] >= ADDED_IN[name]}
 
 
 def find_used_names(module: str) -> set[str] | None:

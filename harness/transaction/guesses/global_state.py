@@ -167,7 +167,7 @@ def _find_reads(code: CodeType) -> frozenset[tuple[str, str, str]]:
             reads |= _find_reads(step.argval)
         elif step.opname != "LOAD_GLOBAL":
             continue
-        elif second.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        elif second.opname == "LOAD_ATTR":
             reads.add((step.argval, "STORE_ATTR", second.argval))
         elif second.opname == "LOAD_CONST" and type(second.argval) is str and _is_subscript(third):
             reads.add((step.argval, "STORE_SUBSCR", second.argval))
@@ -177,4 +177,4 @@ def _find_reads(code: CodeType) -> frozenset[tuple[str, str, str]]:
 
 
 def _is_subscript(step: dis.Instruction) -> bool:
-    return step.opname == "BINARY_SUBSCR" or (step.opname, step.argrepr) == ("BINARY_OP", "[]")  # as of Python 3.14
+    return (step.opname, step.argrepr) == ("BINARY_OP", "[]")

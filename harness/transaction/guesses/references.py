@@ -14,7 +14,7 @@ from harness.failures.frames import is_application_file
 #: Stands for a dictionary key that is not a constant string.
 ANY_KEY = "\0"
 #: Instructions that count as another one.
-_ALIKE = {"LOAD_METHOD": "LOAD_ATTR", "DELETE_ATTR": "STORE_ATTR"}
+_ALIKE = {"DELETE_ATTR": "STORE_ATTR"}
 
 
 def is_application_class(kind: type) -> bool:

@@ -47,7 +47,7 @@ def _find_callbacks(code: CodeType) -> Iterator[CodeType]:
 
 def _list_reads(code: CodeType) -> Iterator[str]:
     """Yield the attributes that a function and its comprehensions read."""
-    yield from (each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_ATTR", "LOAD_METHOD"))
+    yield from (each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_ATTR")
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _list_reads(constant)

@@ -164,5 +164,4 @@ def _defining_own_tasks() -> Iterator[None]:
     try:
         yield
     finally:
-        # Before 5.7, Celery does not notice that billiard spawns by default, and no plain task could run.
         celery.app.base.USING_EXECV = os.environ[SPAWNED_VARIABLE] = "1"

@@ -54,7 +54,6 @@ SHORT = (
     "tests/canvas/test_resending.py",
 )
 LONG = (
-    # These depend on bytecode and tracebacks, which change with each Python.
     "tests/jobs/test_inject_into_call.py",
     "tests/failures/test_classify.py",
     "tests/db",
@@ -69,7 +68,7 @@ LONG = (
     "tests/worker/test_pauses.py",
     *(f"tests/worker/guarantees/test_{name}.py" for name in ("kills", "shutdown")),
     "tests/transport",
-    # `lowest` has sentry-sdk 1, and other lanes pin 2 and 3.
+    # Some lanes have sentry-sdk 2, and others 3.
     "tests/brokers/test_sentry_first.py",
     "tests/canvas/test_sentry_redis.py",
     "tests/features/bundles/test_bundles_in_production.py"
@@ -83,7 +82,7 @@ FULL = (*(path for path in SHORT if not path.startswith(LONG)), *LONG)
 
 
 class Unavailable(Exception):
-    """This machine lacks the lane's Python or PostgreSQL."""
+    """This machine lacks the lane's PostgreSQL."""
 
 
 def run(*command, **options):
@@ -100,16 +99,6 @@ def provision(package, version):
     return prefix / "bin"
 
 
-def find_python(version):
-    if version is None:
-        return sys.executable
-    found = shutil.which(f"python{version}")
-    # A version manager's shim can be on the PATH without being usable.
-    if found and subprocess.run([found, "-V"], capture_output=True).returncode == 0:
-        return found
-    return provision("python", version) / "python"
-
-
 def find_postgres(version):
     system = Path(f"/usr/lib/postgresql/{version}/bin")
     return system if (system / "initdb").exists() else provision("postgresql", version)
@@ -118,7 +107,7 @@ def find_postgres(version):
 def install(name):
     """Install the lane's pins, then the package, and check that the package changed none of them."""
     lane, python = ALL_LANES[name], CACHE / name / "bin" / "python"
-    run(ROOT / ".ci" / "make_venv", CACHE / name, env=os.environ | {"PYTHON": str(find_python(lane.python))})
+    run(ROOT / ".ci" / "make_venv", CACHE / name, env=os.environ | {"PYTHON": sys.executable})
     pip = (python, "-m", "pip", "--disable-pip-version-check")
 
     def list_installed():

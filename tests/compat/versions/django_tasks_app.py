@@ -2,7 +2,6 @@
 
 import functools
 import os
-import sys
 
 import django
 import tenacity
@@ -69,11 +68,9 @@ def greet(greeting, name):
     return f"{greeting} {name}"
 
 
-if sys.version_info >= (3, 14):
-
-    @task
-    def annotated(value: OnlyForTypeCheckers) -> OnlyForTypeCheckers:  # noqa: F821
-        return value
+@task
+def annotated(value: OnlyForTypeCheckers) -> OnlyForTypeCheckers:  # noqa: F821
+    return value
 
 
 @task

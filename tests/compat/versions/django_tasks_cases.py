@@ -3,7 +3,6 @@
 import asyncio
 import os
 import pickle
-import sys
 from datetime import timedelta
 
 import django
@@ -175,7 +174,6 @@ def test_decorator_may_supply_an_argument():
     assert finish(project.greet.enqueue(name="world")).return_value == "hello world"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated lazily since Python 3.14")
 def test_annotation_need_not_be_importable():
     assert finish(project.annotated.enqueue(7)).return_value == 7
 

@@ -15,10 +15,9 @@ EXTRAS = ("alerts", "attachments", "console", "http", "metrics", "testing")
 
 @dataclass(frozen=True)
 class Lane:
-    """Unpinned packages get their latest release. None selects this Python, or the embedded PostgreSQL 18."""
+    """Unpinned packages get their latest release. None selects the embedded PostgreSQL 18."""
 
     pins: tuple[str, ...]
-    python: str | None = None
     postgres: int | None = None
 
 
@@ -31,20 +30,17 @@ def read_floors():
         for bound in requirement.specifier
         if bound.operator == ">=" and requirement.marker is None
     }
-    # Celery's own floors for its pool and AMQP client, and the oldest supported Django.
-    return (*sorted(pins), "billiard==4.2.1", "amqp==5.1.1", "django==4.2.*")
+    # The oldest supported Django.
+    return (*sorted(pins), "django==5.2.*")
 
 
 LANES = {
     "lowest": Lane(read_floors()),
-    "celery55": Lane(
-        ("celery==5.5.*", "sqlalchemy==2.1.*", "redis==5.2.*", "django==5.2.*", "sentry-sdk==2.*"), "3.12", 14
-    ),
-    "celery56": Lane(("celery==5.6.*", "sqlalchemy==2.0.*", "redis==6.*", "django==6.0.*"), "3.13", 15),
-    "celery56-sqlalchemy21": Lane(("celery==5.6.0", "sqlalchemy==2.1.*", "redis==7.*", "sentry-sdk==3.*"), "3.11", 16),
-    "celery57-sqlalchemy20": Lane(("celery==5.7.*", "sqlalchemy==2.0.*", "redis==6.4.*"), "3.12", 17),
-    "python314": Lane(("django>=6.1",), "3.14"),
-    "latest": Lane(("django>=6.1",), "3.15"),
+    "postgres14": Lane(("sqlalchemy==2.1.*", "redis==6.4.*", "django==5.2.*", "sentry-sdk==2.*"), 14),
+    "postgres15": Lane(("sqlalchemy==2.0.*", "redis==7.*", "django==6.0.*"), 15),
+    "postgres16": Lane(("sqlalchemy==2.1.0", "redis==7.*"), 16),
+    "postgres17": Lane(("sqlalchemy==2.0.*", "sentry-sdk==2.*"), 17),
+    "latest": Lane(("django>=6.1",)),
 }
 #: The libraries whose private names the harness uses, by their repository.
 UPSTREAM = {
@@ -62,4 +58,4 @@ def build_upstream_lane():
         f"{name} @ {Path(folder, name).resolve().as_uri() if folder else f'git+https://github.com/{repository}'}"
         for name, repository in UPSTREAM.items()
     )
-    return Lane(tuple(pins), "3.13")
+    return Lane(tuple(pins))

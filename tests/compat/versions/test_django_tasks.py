@@ -1,4 +1,4 @@
-"""The backend for `django.tasks`. Django 6 needs Python 3.12, so `make compat` is what runs this."""
+"""The backend for `django.tasks`. It needs Django 6."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The harness's additions to a setting survive a namespaced key, which takes precedence before Celery 5.7."""
+"""The harness's additions to a setting survive a namespaced key."""
 
 from types import SimpleNamespace
 

@@ -78,9 +78,8 @@ def send(*deads, **options):
     events = []
     transport = type("Collector", (Recorder,), {"on_event": events.append})
     client = sentry_sdk.Client(DSN, transport=transport, release="tests", default_integrations=False, **options)
-    with client, sentry_sdk.Hub(client) if MAJOR == 1 else sentry_sdk.isolation_scope() as scope:
-        if MAJOR > 1:
-            scope.set_client(client)
+    with client, sentry_sdk.isolation_scope() as scope:
+        scope.set_client(client)
         for dead in deads:
             send_to_sentry(dead)
     return events

@@ -10,7 +10,6 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from tests.rigs.held import held
-from tests.rigs.sentry import MAJOR
 from tests.rigs.workers import ForkedWorker, State, client, until
 
 pytestmark = pytest.mark.slow
@@ -137,7 +136,6 @@ def test_sentry_gets_each_jobs_own_tags_from_a_shared_transaction(rig):
         assert [tag for tag in event["tags"] if tag.startswith("own")] == [own]
 
 
-@pytest.mark.skipif(MAJOR == 1, reason="sentry-sdk 1 has no scope to save")
 def test_sentry_error_from_a_shared_transaction_has_the_jobs_own_breadcrumbs(rig):
     _, failed = rig.run(("instrumented", "a"), ("instrumented", "fail"))
     error = next(event for event in rig.seen(f"sentry {failed}") if event.get("level") == "error")

@@ -9,14 +9,14 @@ from pathlib import Path
 import celery
 import pytest
 
-from harness.ops.checks.private_names import PRIVATE_NAMES, find_used_names, list_expected_names, private_names
+from harness.ops.checks.private_names import PRIVATE_NAMES, find_used_names, private_names
 from tests.rigs.workers import Worker
 
 
 @pytest.mark.parametrize("module", PRIVATE_NAMES)
 def test_installed_library_uses_each_name(module):
     pytest.importorskip(module)
-    assert list_expected_names(module) <= find_used_names(module)
+    assert PRIVATE_NAMES[module].keys() <= find_used_names(module)
 
 
 def test_name_that_is_defined_but_no_longer_called_is_reported(tmp_path, monkeypatch):
@@ -30,7 +30,6 @@ def test_name_that_is_defined_but_no_longer_called_is_reported(tmp_path, monkeyp
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery 5.7 added these methods")
 @pytest.mark.parametrize("name", ["_success_was_stored", "_retry_worker_lost"])
 def test_worker_does_not_start_on_a_celery_that_has_renamed_a_method(name, database, redis_url, tmp_path):
     shutil.copytree(Path(celery.__file__).parent, tmp_path / "celery")

@@ -52,7 +52,7 @@ def test_compose_file_matches_its_schema(tmp_path: Path) -> None:
 def test_containerfile_passes_hadolint() -> None:
     done = run(BIN / "hadolint", ROOT / "Containerfile")
     assert (done.returncode, done.stdout) == (0, "")
-    assert run(BIN / "hadolint", "-", stdin=CONTAINERFILE.replace("3.11.13-slim-bookworm", "latest")).returncode == 1
+    assert run(BIN / "hadolint", "-", stdin=CONTAINERFILE.replace("3.15.1-slim-bookworm", "latest")).returncode == 1
 
 
 def test_image_has_one_base_and_no_secrets() -> None:

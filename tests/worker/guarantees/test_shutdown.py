@@ -6,7 +6,6 @@ import signal
 import time
 from collections.abc import Callable
 
-import celery
 import psutil
 import pytest
 from celery import Celery
@@ -71,7 +70,7 @@ def test_cold_shutdown_ends_a_process_that_has_half_a_job(
     worker.wait_for_log("[large] received")
     time.sleep(0.3)
     worker.process.send_signal(signal.SIGQUIT)
-    worker.wait_for_log("Hitting Ctrl+C again" if celery.VERSION >= (5, 5) else "Cold shutdown")
+    worker.wait_for_log("Hitting Ctrl+C again")
     _pool(worker, signal.SIGCONT)
     until(lambda: not worker.alive, 60, "the worker exits")
     start_worker()
@@ -92,7 +91,7 @@ def test_cold_shutdown_in_the_middle_of_a_frame_ends_the_worker(rabbitmq_url, da
         worker.wait_for_log(" ready.")
         with client(rabbitmq_url) as sender:
             sender.send_task("credit")
-        worker.wait_for_log("Hitting Ctrl+C again" if celery.VERSION >= (5, 5) else "Cold shutdown")
+        worker.wait_for_log("Hitting Ctrl+C again")
         until(lambda: not worker.alive, 20, "the worker exits")
     finally:
         worker.end()

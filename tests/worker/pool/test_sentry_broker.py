@@ -5,7 +5,6 @@ import subprocess
 import sys
 
 import pytest
-import sentry_sdk
 
 pytestmark = pytest.mark.process
 
@@ -47,7 +46,6 @@ print(json.dumps([systems, for_sentry, own[0] is own[1], own[0].hostname]))
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sentry_sdk.VERSION.startswith("1."), reason="sentry-sdk 1 has no queue spans")
 def test_only_sentry_shares_a_connection():
     run = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120, check=False)
     assert run.returncode == 0, run.stderr

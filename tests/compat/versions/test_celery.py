@@ -1,4 +1,4 @@
-"""Behaviour that Celery 5.7 provides and that the harness supplies on earlier versions."""
+"""Behaviour of Celery that jobs rely on."""
 
 import os
 import pkgutil
@@ -65,8 +65,7 @@ class Chord:
 
     def count(self, index, result):
         request = Context(id=f"member-{index}", group="group", group_index=index, chord=self.body)
-        if redis_chords.prepare_count(self.backend, request, "SUCCESS"):
-            self.backend.on_chord_part_return(request, "SUCCESS", result)
+        self.backend.on_chord_part_return(request, "SUCCESS", result)
 
 
 @pytest.fixture(params=[True, False], ids=["ordered", "unordered"])
