@@ -53,7 +53,7 @@ class Stage:
     folder: Path
     postgres: Postgres
     broker: Service
-    sql: "Sql"
+    sql: Sql
 
 
 @contextmanager

@@ -62,7 +62,7 @@ class Deployment:
 
     way: Way
     stage: Stage
-    sender: "subprocess.Popen[str]"
+    sender: subprocess.Popen[str]
     worker_pid: int
     sent: int = 0
 

@@ -233,7 +233,7 @@ class Variant(Contender):
 class Revision(Variant):
     """The worker of another commit. Its own code creates its tables and enqueues its jobs."""
 
-    _producer: "subprocess.Popen[Any] | None" = None
+    _producer: subprocess.Popen[Any] | None = None
 
     def __init__(self, spec: Spec, stage: Stage, concurrency: int) -> None:
         env = spec.get_environment() | {"PGAPPNAME": "producer"}  # or `usage` would count its session

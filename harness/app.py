@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from celery import Celery, Task
 
@@ -68,9 +68,9 @@ if TYPE_CHECKING:
     from harness.store.store import FeatureRows
     from harness.worker.extensions import WorkerExtensions
 
-Seconds: TypeAlias = float | timedelta
+type Seconds = float | timedelta
 #: Exception types or predicates, singly or in a collection.
-Errors: TypeAlias = Callable[..., object] | Collection[Callable[..., object]]
+type Errors = Callable[..., object] | Collection[Callable[..., object]]
 
 
 class Harness(Controls):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from harness.arguments.message import job_key
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from harness.outcomes.status import Cancellation, JobStatus
     from harness.schema.tables import Tenants
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Tenant = str | int | UUID | None
 
 
@@ -158,7 +156,7 @@ class Controls(Runtime):
         )
 
 
-async def _in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def _in_thread[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     import asyncio
 
     return await asyncio.to_thread(function, *args, **kwargs)

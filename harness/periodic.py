@@ -29,7 +29,7 @@ class PeriodicTask(Task):
     """A maintenance task. Beat does not send it to a queue that no worker reads, where its messages would pile up."""
 
     #: Set only in a beat process.
-    reporter: "BeatReporter | None" = None
+    reporter: BeatReporter | None = None
     #: Whether beat's scheduler has stored our own entry for this task, which has since been switched off.
     has_stale_entry = False
 
@@ -55,7 +55,7 @@ def install_tasks(harness: Runtime) -> None:
     options: dict[str, Any] = {"base": PeriodicTask, "acks_late": True, "shared": False}
 
     @cache
-    def load() -> "MaintenanceTasks":
+    def load() -> MaintenanceTasks:
         from harness.ops.periodic.tasks import MaintenanceTasks
 
         return MaintenanceTasks(harness)

@@ -313,7 +313,7 @@ class Runtime:
 
         try:
             value = json.loads(text, parse_constant=str)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             value = text
         positions = []
         for task, spec in self.jobs().items():

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import median
-from typing import TypeVar
 
 from benchmarks.page import Figure
 from benchmarks.relay import measure
@@ -11,7 +10,6 @@ from benchmarks.relay.measure import Backlog, Latency, StartLatency
 from benchmarks.relay.stage import Stage
 from benchmarks.report import BROKERS
 
-T = TypeVar("T")
 #: The offered load in jobs per second, and the jobs per transaction.
 OFFERED, EACH = 500, 10
 #: Rounds of the throughput measurement.
@@ -115,7 +113,7 @@ With {self.backlog.rows} rows waiting a relay sends {self.backlog.per_second:.0f
 def figures(stage: Stage, broker: str, sizes: Sizes, progress: Callable[[str], None]) -> Figures:
     """Run each measurement in turn, announcing it through `progress`."""
 
-    def both(what: str, run: Callable[[bool], T]) -> tuple[T, T]:
+    def both[T](what: str, run: Callable[[bool], T]) -> tuple[T, T]:
         progress(f"{broker}: {what}, with NOTIFY and polling only")
         return run(True), run(False)
 

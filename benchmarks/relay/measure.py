@@ -24,7 +24,7 @@ class Latency:
     p99: float
 
     @classmethod
-    def of(cls, seconds: list[float]) -> "Latency":
+    def of(cls, seconds: list[float]) -> Latency:
         return cls(quantile(seconds, 0.5) * 1000, quantile(seconds, 0.99) * 1000)
 
     def __str__(self) -> str:

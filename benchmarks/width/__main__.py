@@ -23,7 +23,7 @@ OPERATIONS = {
 INTERFACES = ("worker", *OPERATIONS, "pytest")
 
 
-def list_cases(stage: Stage, interfaces: Sequence[str], jobs: int) -> Generator[tuple[str, Case], None, None]:
+def list_cases(stage: Stage, interfaces: Sequence[str], jobs: int) -> Generator[tuple[str, Case]]:
     """Yield each case with its interface, while the processes that it needs are running."""
     os.environ["BENCH_FOLDER"] = str(stage.folder)
     from benchmarks.width.jobs import list_cases as list_job_cases  # once the stage has exported its URLs

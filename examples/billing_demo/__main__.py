@@ -6,7 +6,6 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from examples.billing_demo.faults import FAULTS, Result, count_payments, play
 from examples.billing_demo.services import Billing, Plain
@@ -15,11 +14,9 @@ from harness.dev.postgres import Postgres
 from harness.dev.process import ServiceError
 from harness.dev.valkey import Valkey
 
-S = TypeVar("S", Billing, Plain)
-
 
 @contextmanager
-def run(kind: type[S]) -> Iterator[S]:
+def run[S: (Billing, Plain)](kind: type[S]) -> Iterator[S]:
     print(f"Running {kind.title} against a mock of Stripe, with Valkey as its broker", flush=True)
     with (
         tempfile.TemporaryDirectory(prefix="harness-demo-") as folder,

@@ -2,12 +2,9 @@
 
 from collections import Counter
 from collections.abc import Hashable, Iterator
-from typing import TypeVar
 
 from examples.demo_kit.plan import Plan
 from examples.demo_kit.state import State
-
-T = TypeVar("T", bound=Hashable)
 
 
 def differences(plan: Plan, state: State, outcomes: Counter[str]) -> list[str]:
@@ -54,7 +51,7 @@ def _fences(plan: Plan, state: State) -> Iterator[str]:
     yield from _counters("fence of", Counter(expected.items()), Counter(state.fences().items()))
 
 
-def _counters(what: str, expected: Counter[T], found: Counter[T]) -> Iterator[str]:
+def _counters[T: Hashable](what: str, expected: Counter[T], found: Counter[T]) -> Iterator[str]:
     for key in sorted(expected.keys() | found.keys(), key=repr):
         yield from _equal(f"{what} {key}", expected[key], found[key])
 

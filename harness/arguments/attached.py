@@ -4,8 +4,6 @@ The message holds `{"harness_attached": <sha256>, "size": …}` plus a `url`, or
 References with the same SHA-256 are equal, regardless of where the content is stored.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
@@ -13,7 +11,7 @@ import logging
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import Any, Generic, Protocol, TypeVar, get_args
+from typing import Any, Protocol, get_args
 
 from pydantic import GetCoreSchemaHandler, TypeAdapter
 from pydantic_core import core_schema
@@ -25,7 +23,6 @@ from harness.arguments.models import Serialized, dump_reduced, find_few_unset, f
 from harness.arguments.serialization import is_unchanged, may_change
 from harness.core.errors import UsageError
 
-T = TypeVar("T")
 #: Maximum size of an attachment's marks, which stay in the message.
 _MAX_MARKS_BYTES = 16_384
 #: The marks of more models than this cannot fit.
@@ -49,7 +46,7 @@ class ContentStore(Protocol):
 STORE: ContextVar[Callable[[], ContentStore] | None] = ContextVar("harness_store", default=None)
 
 
-class Attached(Serialized, Generic[T]):
+class Attached[T](Serialized):
     """An argument that is fetched on demand: declare `report: Attached[bytes]` and call `report.read()`.
 
     The caller passes the content itself or the result of `harness.attach(content)`. Types other than bytes, such as

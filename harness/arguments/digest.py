@@ -101,7 +101,7 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
         try:
             if any(digest(*form) == known for form in _forms(sent, *given)):
                 return True
-        except (TypeError, ValueError):  # the arguments do not match the signature, so there are no other forms
+        except TypeError, ValueError:  # the arguments do not match the signature, so there are no other forms
             return known in (digest(args, kwargs), digest(*marks.map_call(_without_marks, args, kwargs)))
     forms = (form for given in _former_arguments(signature, args, kwargs) for form in _forms(signature.sent, *given))
     return any(digest(*form) == known for form in islice(forms, _search_limit(args, kwargs)))
@@ -170,7 +170,7 @@ def named_digest(signature: Signature, args: Sequence[Any], kwargs: Mapping[str,
 def _digest_by_name(sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes | None:
     try:
         named = _BoundArguments.of(sent, tuple(args), dict(kwargs))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         named = None
     if named is None:
         return None
@@ -201,7 +201,7 @@ def json_digest(message: Message) -> bytes | None:
             return digest(*call) if "task" in payload else None
         args, kwargs = marks.attach(*payload)
         return digest(args, kwargs) if isinstance(args, list) and isinstance(kwargs, dict) else None
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
 
 
@@ -226,7 +226,7 @@ class _BoundArguments(NamedTuple):
     extra: dict[str, Any]
 
     @classmethod
-    def of(cls, sent: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> "_BoundArguments | None":
+    def of(cls, sent: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _BoundArguments | None:
         """Bind the arguments, or return None if any go to `*args`. Raises TypeError if they do not fit."""
         given = sent.bind(*args, **kwargs).arguments
         parameters = sent.parameters.values()

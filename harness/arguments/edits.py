@@ -10,14 +10,13 @@ from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import is_dataclass
 from functools import lru_cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pydantic
 
 from harness.arguments import marks, models
 from harness.arguments.hints import find_schemas
 
-T = TypeVar("T")
 _SCALARS = frozenset((str, int, float, bool, type(None)))
 _CACHED_ADAPTERS = _CACHED_CLASSES = 1024
 #: The attributes with which a class decides how it is copied.
@@ -65,7 +64,7 @@ def validate(adapter: pydantic.TypeAdapter[Any], value: Any) -> Any:
     return run(adapter.validate_python, value) if may_edit(adapter) else adapter.validate_python(value)
 
 
-def run(check: Callable[[Any], T], value: Any) -> T:
+def run[T](check: Callable[[Any], T], value: Any) -> T:
     """Return `check(value)`, and leave `value` such that checking it again gives the same."""
     edits = _Edits(check, value)
     try:
@@ -85,7 +84,7 @@ class _Edits:
         self._containers = _list_containers(value)
         self._passed = self._read()
 
-    def undo(self, result: T) -> T:
+    def undo[T](self, result: T) -> T:
         """Restore as much of the passed contents as necessary. Return `result`, unaffected by that."""
         with suppress(Exception):  # a value may be impossible to compare or to copy
             if self._containers == self._passed:
@@ -114,7 +113,10 @@ class _Edits:
 
     def _restore(self, once: list[Any], twice: list[Any], is_right: Callable[[Any], bool]) -> None:
         """Undo the unstable edits. If that is not enough, undo all but the added keys, and finally those too."""
-        for contents in (map(_keep_stable, self._passed, once, twice), map(_keep_added, self._passed, once)):
+        for contents in (
+            map(_keep_stable, self._passed, once, twice, strict=False),
+            map(_keep_added, self._passed, once, strict=False),
+        ):
             self._fill(list(contents))
             if is_right(self._check_copy({})):
                 return

@@ -92,7 +92,7 @@ def _find_type_checking_names(module: ModuleType | None) -> Mapping[str, tuple[s
     """Map each name bound under `if TYPE_CHECKING:` to the module and attribute it is imported from, if any."""
     try:
         statements = ast.parse(inspect.getsource(module)).body if module else []
-    except (OSError, TypeError, SyntaxError):
+    except OSError, TypeError, SyntaxError:
         return {}
     blocks = [node for node in statements if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test)]
     return {name: origin for block in blocks for node in ast.walk(block) for name, origin in _list_bindings(node)}
@@ -118,7 +118,7 @@ def _load(module: str, attribute: str) -> Any:
     try:
         imported = importlib.import_module(module)
         return getattr(imported, attribute) if attribute else imported
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return Unchecked
 
 

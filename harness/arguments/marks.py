@@ -36,7 +36,7 @@ class Marks(TypedDict, total=False):
 
     unset: list[str]
     checksums: dict[str, int]
-    parts: dict[str, "Marks"]
+    parts: dict[str, Marks]
     aliases: dict[str, str]
     generated: list[Path]
     decimals: list[Path]
@@ -222,5 +222,5 @@ def read_trailer(document: bytes) -> Marks | None:
     digits = document[len(document.rstrip()) :].translate(bytes.maketrans(_WHITESPACE.encode(), b"0123"))
     try:
         return parse(json.loads(zlib.decompress(int(digits, 4).to_bytes(len(digits) // 4))))
-    except (ValueError, OverflowError, zlib.error):
+    except ValueError, OverflowError, zlib.error:
         return None

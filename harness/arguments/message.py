@@ -117,7 +117,7 @@ def digest(args: object, kwargs: object) -> bytes:
             if ATTACHED in text:
                 text = _encode(json.loads(text, object_hook=_without_location))
             return hashlib.sha256(text.encode()).digest()
-        except (ValueError, RecursionError):  # NaN, a huge integer, a cycle or deep nesting
+        except ValueError, RecursionError:  # NaN, a huge integer, a cycle or deep nesting
             pass
     if marks.has_marks(args, kwargs):
         return digest(*marks.map_call(marks.without_generated, args, kwargs))

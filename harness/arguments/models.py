@@ -14,7 +14,7 @@ from enum import Enum
 from functools import lru_cache
 from itertools import chain, compress, count, islice, repeat
 from operator import attrgetter
-from typing import Any, Literal, NamedTuple, TypeVar, get_origin
+from typing import Any, Literal, NamedTuple, get_origin
 
 from pydantic import BaseModel, RootModel
 from pydantic.fields import FieldInfo
@@ -23,7 +23,6 @@ from pydantic_core import to_jsonable_python
 from harness.arguments.marks import Marks, Path
 from harness.core import levels
 
-T = TypeVar("T")
 #: A model's class, and the name of one of its fields.
 _Field = tuple[type[BaseModel], str]
 _SCALARS = (str, int, float, type(None))
@@ -401,7 +400,7 @@ def _is_tag(field: FieldInfo) -> bool:
     return get_origin(hint) is Literal and len(hint.__args__) == 1
 
 
-def dump_reduced(value: Any, dump: Callable[[Any], T | None], *, keeps_factories: bool = True) -> T | None:
+def dump_reduced[T](value: Any, dump: Callable[[Any], T | None], *, keeps_factories: bool = True) -> T | None:
     """Dump `value` without unset None, or else without any unset default. The values of factories stay if they can.
 
     Args:

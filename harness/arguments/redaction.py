@@ -283,7 +283,7 @@ def _field_hints(cls: type) -> dict[str, Any]:
         return {}
     try:
         return get_type_hints(cls)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
 
 

@@ -89,7 +89,7 @@ def _parse(text: str, depth: int) -> Any:
         return jsonable(text[1:-1].replace("\\'", "'"))
     try:
         return Repr(text) if "..." in text or "\\" in text else jsonable(ast.literal_eval(text))
-    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+    except ValueError, TypeError, SyntaxError, RecursionError, MemoryError:
         return Repr(jsonable(text))
 
 

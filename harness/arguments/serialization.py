@@ -222,7 +222,7 @@ def readable(adapter: Adapter, value: Any) -> Any:
         pass
     try:
         return adapter.validate_json(json.dumps(value), by_name=True)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return value
 
 
@@ -263,7 +263,7 @@ def rewrite_without_factories(adapter: Adapter, value: Any) -> Any:
 def _is_same(one: Any, other: Any) -> bool:
     """Compare values, treating tuples as lists, NaN as equal to itself, and plain objects by their attributes."""
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(_is_same, one, other))
+        return len(one) == len(other) and all(map(_is_same, one, other, strict=False))
     if type(one) is not type(other):
         return False  # a Decimal and a float can be equal now and diverge later
     if isinstance(one, Mapping):
@@ -376,7 +376,7 @@ def _sort_sets(value: Any, written: Any) -> Any:
         inside = _parts(value, written)
         return {key: _sort_sets(part, item) for part, (key, item) in zip(inside, written.items(), strict=True)}
     if isinstance(written, list | tuple) and isinstance(value, Collection) and len(value) == len(written):
-        items = list(map(_sort_sets, value, written))
+        items = list(map(_sort_sets, value, written, strict=False))
         return sorted(items, key=_sort_key) if isinstance(value, AbstractSet) else items
     return written
 

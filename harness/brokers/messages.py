@@ -112,7 +112,7 @@ class BrokerMessage:
         """Return a Celery header in either protocol, or None."""
         return self.head[name] if name in self.head else self.message.headers.get(name)
 
-    def with_plain_headers(self) -> "BrokerMessage":
+    def with_plain_headers(self) -> BrokerMessage:
         """Return a copy with headers and properties flattened to a string, for values that cannot be stored."""
         message = self.message
         headers = {name: message.headers[name] for name in ("task", "id") if isinstance(message.headers.get(name), str)}
@@ -160,7 +160,7 @@ def _without_marks(headers: dict[Any, Any]) -> dict[Any, Any]:
 
 
 @cache
-def _import_delivery_classes() -> tuple[type["Arrival"], type["Delivery"]]:
+def _import_delivery_classes() -> tuple[type[Arrival], type[Delivery]]:
     """Import these on first use, because they load SQLAlchemy. Repeating an import would slow down every job."""
     from harness.delivery.types import Delivery
     from harness.store.inbox import Arrival
@@ -170,7 +170,7 @@ def _import_delivery_classes() -> tuple[type["Arrival"], type["Delivery"]]:
 
 def build_delivery(
     received: BrokerMessage, service: str, consumer: str | None = None, digest: bytes | None = None
-) -> "Delivery":
+) -> Delivery:
     """Build the delivery for a message whose arguments have `digest`. Malformed relay headers are ignored."""
     arrival_class, delivery_class = _import_delivery_classes()
     headers = received.message.headers
@@ -270,7 +270,7 @@ def parse_timestamp(value: Any) -> datetime | None:
         plain = isinstance(value, str) and len(value) == _TIME_LENGTH and value[10] == "T" and value.endswith("+00:00")
         read: datetime = datetime.fromisoformat(str(value)) if plain else maybe_iso8601(value)
         return clamp_time(read if read.tzinfo else read.replace(tzinfo=UTC))
-    except (ValueError, TypeError, OverflowError, AttributeError):
+    except ValueError, TypeError, OverflowError, AttributeError:
         return None
 
 
@@ -359,7 +359,7 @@ def _decoded(body: bytes, encoding: Any) -> str | bytes:
         return body
     try:
         return body.decode(encoding)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return body
 
 
@@ -403,7 +403,7 @@ class ExactMessage:
         if is_kombus and isinstance(body, str) and "__type__" not in body and "\\u" not in body:
             try:
                 return json.loads(body)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 pass  # kombu raises its own error
         return super()._decode()  # type: ignore[misc]
 

@@ -107,7 +107,7 @@ class Publisher:
         connection, self._connection, self._sender = self._connection, None, None
         drop_connection(connection)
 
-    def _open(self) -> "Sender":
+    def _open(self) -> Sender:
         if self._sender is None:
             # `Confirmed` waits for a whole batch, where kombu would wait for each message.
             self._connection = connection = connect(self.app, confirm_publish=False)

@@ -161,7 +161,7 @@ class QoS(kombu_redis.QoS):
                     super().restore_by_tag(tag, connected, leftmost)
                 else:
                     self._restore_by_script(connected, tag, leftmost)
-            except (RedisError, OSError):
+            except RedisError, OSError:
                 raise
             except Exception as error:  # kombu's type decoders can raise anything
                 self._restore_item(connected, tag, error)

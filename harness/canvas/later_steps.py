@@ -22,7 +22,7 @@ class GeneratedId(str):
 
     sent = False
 
-    def __deepcopy__(self, _: Any) -> "GeneratedId":
+    def __deepcopy__(self, _: Any) -> GeneratedId:
         return self
 
     def __reduce__(self) -> Any:

@@ -32,7 +32,7 @@ Method = Callable[..., Any]
 #: The number of positional arguments of `send_task` between the name and `task_id`.
 _ARGUMENTS_BEFORE_ID = 4
 
-_apps: "WeakSet[Celery]" = WeakSet()
+_apps: WeakSet[Celery] = WeakSet()
 _lock = PerProcess(threading.Lock)
 #: True while a patched method runs, so that the IDs it generates are marked.
 _MARK_IDS: ContextVar[bool] = ContextVar("harness_mark_ids", default=False)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import tenacity
 from amqp.exceptions import (
@@ -43,7 +43,6 @@ from harness.db.errors import causes
 from harness.failures.frames import is_application_file
 
 log = logging.getLogger("harness")
-T = TypeVar("T")
 
 
 class CantBeSent(TypeError):
@@ -107,7 +106,7 @@ PROBE_AFTER = 4
 _INVALID_VALUE = re.compile(r"WRONGTYPE|is not an? (?:valid )?(?:float|integer|number)|exceeds maximum allowed size")
 
 
-def call_with_retry(operation: Callable[[], T], seconds: float, description: str) -> T:
+def call_with_retry[T](operation: Callable[[], T], seconds: float, description: str) -> T:
     """Retry `operation` until it succeeds, and return its result. PERMANENT_ERRORS propagate immediately.
 
     Args:
@@ -147,7 +146,7 @@ def call_with_retry(operation: Callable[[], T], seconds: float, description: str
         raise Unpublished(f"{description} could not be sent before the soft time limit") from error
 
 
-def call_backend(operation: Callable[[], T]) -> T:
+def call_backend[T](operation: Callable[[], T]) -> T:
     """Call `operation`, converting Redis's rejection of a value to a TypeError so that it counts as permanent."""
     try:
         return operation()

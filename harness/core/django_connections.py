@@ -7,9 +7,7 @@ or a source's reader runs in neither, so one lost connection would make it fail 
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def close_django_connections() -> None:
@@ -31,7 +29,7 @@ def close_broken_django_connections() -> bool:
     return has_closed
 
 
-def call_reconnecting_django(function: Callable[..., T], *args: Any) -> T:
+def call_reconnecting_django[T](function: Callable[..., T], *args: Any) -> T:
     """Call a function that is safe to repeat, and once more if it fails and has lost a Django connection."""
     close_broken_django_connections()  # an earlier call may have caught the error
     try:

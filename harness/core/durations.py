@@ -121,7 +121,7 @@ def parse_time(value: str) -> datetime:
         if named and parsed.tzinfo:
             raise ValueError("two zones")
         return parsed.replace(tzinfo=_parse_zone(named[2])) if named else parsed
-    except (ValueError, KeyError, OSError):
+    except ValueError, KeyError, OSError:
         raise ValueError(
             f"{value!r} is not a time. Write it like 2027-01-02 18:00 UTC, or in ISO 8601: 2027-01-02T18:00+01:00."
         ) from None

@@ -8,10 +8,8 @@ import _thread
 import os
 from collections.abc import Callable
 from types import MethodType
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import ref
-
-T = TypeVar("T")
 
 #: Each value returns its handler, or None if the handler's object is gone.
 _handlers: dict[object, Callable[[], Callable[[], object] | None]] = {}
@@ -58,7 +56,7 @@ def detect_fork() -> None:
         _finished = pid
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value, such as a lock, that each process creates for itself."""
 
     def __init__(self, create: Callable[[], T]) -> None:

@@ -57,7 +57,7 @@ def uuid7_time(s: str) -> datetime | None:
         if str(value) != s.lower() or value.version != 7:
             return None
         return _EPOCH + timedelta(milliseconds=value.int >> 80)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

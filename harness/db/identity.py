@@ -18,13 +18,13 @@ class Address(NamedTuple):
     name: str
 
     @classmethod
-    def of_connection(cls, connection: Connection) -> "Address":
+    def of_connection(cls, connection: Connection) -> Address:
         """Return where a connection has gone, which a listener or `connect_args` may have chosen."""
         raw: Any = connection.connection.driver_connection
         return cls(raw.info.host, str(raw.info.port), raw.info.dbname)
 
     @classmethod
-    def of_url(cls, engine: Engine) -> "Address":
+    def of_url(cls, engine: Engine) -> Address:
         """Return the address in an engine's URL. A host or name that it leaves out is empty."""
         given = engine.dialect.create_connect_args(engine.url)[1]
         port = given.get("port") or os.environ.get("PGPORT") or 5432

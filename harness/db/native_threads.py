@@ -5,11 +5,9 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from harness.core.tracers import IS_UNTRACED, untraced
-
-T = TypeVar("T")
 
 #: A reentrant lock that gevent does not replace. Its own locks can miss a release by another native thread.
 NativeLock = _thread.RLock
@@ -48,7 +46,7 @@ def create_event() -> tuple[Callable[[], object], Callable[[float], bool]]:
     return partial(sys.modules["gevent"].get_hub().loop.run_callback_threadsafe, green.set), green.wait
 
 
-def call_blocking(function: Callable[[], T]) -> T:
+def call_blocking[T](function: Callable[[], T]) -> T:
     """Call `function`, in a native thread under gevent, where the database driver would block every greenlet."""
     if not is_green():
         return function()

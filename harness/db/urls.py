@@ -64,6 +64,6 @@ def replace_driver(url: str | URL, drivername: str) -> URL:
 def _is_libpq_option(name: str) -> bool:
     try:
         make_dsn(None, **{name: ""})
-    except (ProgrammingError, TypeError):
+    except ProgrammingError, TypeError:
         return False
     return True

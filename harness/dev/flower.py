@@ -1,7 +1,5 @@
 """Configure Flower for `harness dev`: loopback only, password protected, with persistent task history."""
 
-from __future__ import annotations
-
 import secrets
 import urllib.error
 import urllib.request
@@ -41,7 +39,7 @@ class Flower:
         except urllib.error.HTTPError as error:
             error.close()
             return error.code in (401, 403) and not login
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
 
 

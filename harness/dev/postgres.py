@@ -183,7 +183,7 @@ class Postgres(Service):
     def _recorded_pid(self) -> int | None:
         try:
             return int(self._pid_file.read_text().split("\n")[0])
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
 
 

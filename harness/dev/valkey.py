@@ -1,7 +1,5 @@
 """Run Valkey, a Redis-compatible broker, as a child process, using a binary from a PyPI wheel or the system."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from importlib import util
@@ -83,5 +81,5 @@ class Valkey(Service):
         with self.client() as client:
             try:
                 return bool(client.ping())
-            except (RedisConnectionError, RedisError):
+            except RedisConnectionError, RedisError:
                 return False

@@ -42,7 +42,7 @@ def check_handler(job: type[Task], function: Any, bound: bool) -> None:
     _reject_task(function)
     try:
         first = next(iter(read_signature(function).parameters.values()), None)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return  # `Signature.of` reports it
     is_self = first is not None and first.name in ("self", "cls") and first.annotation is first.empty
     if first is not None and is_self and not bound and "run" in job.__dict__:

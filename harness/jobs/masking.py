@@ -1,7 +1,5 @@
 """Mask a task's secrets in its arguments, message, errors and tracebacks."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re
@@ -140,7 +138,7 @@ class Masker:
             masked = self._mask_signatures([view["args"], view["kwargs"], embed])
             if any(masked_values([args, kwargs, embed], masked)):
                 body = json.dumps(self._scrub_known(_mask_checksums(masked))).encode()
-        except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
+        except ValueError, TypeError, KeyError, RecursionError:  # another serializer or protocol
             # The reprs are abbreviated, so the body can hold a credential that they do not show.
             is_expected = bool(body) and _takes_credential(get_signature(self.harness, self.task))
             is_expected = is_expected or _has_own_repr(self.arguments, unpacked[:LARGEST])

@@ -4,8 +4,6 @@
 authorise: operator requests go through `Admin`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import zlib
@@ -14,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import tenacity
 from sqlalchemy.exc import DBAPIError
@@ -261,7 +259,7 @@ def _clear_limits(message: Message) -> tuple[Message, object]:
         return replace(message, headers=headers | {"timelimit": _NO_LIMITS}), headers["timelimit"]
     try:
         payload = json.loads(decode_body(message))  # any other deserializer could be pickle
-    except (ValueError, RecursionError, zlib.error):
+    except ValueError, RecursionError, zlib.error:
         if "task" in headers:
             return message, None
         raise Refused(
@@ -335,7 +333,6 @@ def check_reason(reason: str) -> str:
     return reason.strip()
 
 
-Done = TypeVar("Done")
 #: Called after each dead letter with its ID and its result or error.
 Progress = Callable[[int, Result | Exception], None]
 
@@ -454,7 +451,7 @@ def _each(
     return counts
 
 
-def _with_retries(apply: Callable[[], Done]) -> Done:
+def _with_retries[Done](apply: Callable[[], Done]) -> Done:
     """Retry a call that fails on a stale connection or during a short database restart."""
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception_type(DatabaseUnavailable),

@@ -1,7 +1,5 @@
 """The replay sweep, which replays the dead letters whose `can_replay` gate allows it."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random

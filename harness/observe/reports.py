@@ -3,8 +3,6 @@
 `report` emits an event after its commit. `report_forgotten` covers dead letters whose process died before reporting.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,14 +1,12 @@
 """A short-lived cache for queries that many console users run concurrently."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from harness.core.forks import after_fork, detect_fork
 from harness.core.tracers import untraced
@@ -25,8 +23,6 @@ GRACE_FACTOR = 150.0
 MAX_GRACE = 30.0
 #: Maximum number of entries.
 MAX_ENTRIES = 200
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -51,7 +47,7 @@ class QueryCache:
         self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()
         self._lock = threading.Lock()
 
-    def get(self, key: Hashable, query: Callable[[], T], grace: float = 0.0) -> T:
+    def get[T](self, key: Hashable, query: Callable[[], T], grace: float = 0.0) -> T:
         """Return the cached result, or call `query`. Callers must not modify the result.
 
         For `grace` seconds after expiry, the old result is returned while a thread refreshes it. Unless `grace` is 0,

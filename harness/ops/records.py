@@ -1,7 +1,5 @@
 """The records that `Admin` returns. Secrets in them are masked."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Annotated, Any

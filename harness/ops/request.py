@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta, tzinfo
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from celery import Task
@@ -27,7 +27,6 @@ MAX_RATE = 10_000
 #: The longest age or wait, in seconds.
 _MAX_SECONDS = 10**10
 
-Choice = TypeVar("Choice", bound=str)
 #: The IDs of selected rows, each with the count that its page showed, if that is known: a dead letter's replays, or
 #: a waiting job's failed attempts. An action leaves a row alone if its count has changed.
 Selection = dict[int, int | None]
@@ -57,7 +56,7 @@ def read_flag(value: object, name: str) -> bool:
     return value
 
 
-def read_choice(value: object, name: str, choices: Iterable[Choice]) -> Choice:
+def read_choice[Choice: str](value: object, name: str, choices: Iterable[Choice]) -> Choice:
     """Return the choice that a value names, in any case."""
     by_name = {str(each): each for each in choices}
     if not isinstance(value, str) or value.lower() not in by_name:

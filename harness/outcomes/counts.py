@@ -45,7 +45,7 @@ class RunCounts:
     depth: int | None = None
 
     @classmethod
-    def merge(cls, parts: Sequence["RunCounts"]) -> Self:
+    def merge(cls, parts: Sequence[RunCounts]) -> Self:
         """Combine counts, which are in chronological order."""
         return cls(
             completed=sum(part.completed for part in parts),

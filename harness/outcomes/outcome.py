@@ -1,7 +1,5 @@
 """The five outcomes of a delivery, and the events that report what happened."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field

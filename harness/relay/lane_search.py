@@ -79,7 +79,7 @@ class SearchState:
         """Whether the next batch is known to be empty, and so needs no transaction."""
         return self.is_searched and not (self.lanes.consumers() or self.lanes.scan_only)
 
-    def copy(self) -> "SearchState":
+    def copy(self) -> SearchState:
         return replace(self, lanes=self.lanes.copy(), cooldowns=dict(self.cooldowns))
 
     def plan_search(self) -> SearchPlan:
@@ -291,4 +291,6 @@ def _name(lane: Lane) -> dict[str, Any]:
 def _read_lanes(found: Any) -> dict[Lane, datetime]:
     if found.due is None:
         return {}
-    return dict(zip(map(Lane, found.priority, found.consumer, found.queue, found.tenant), found.due, strict=True))
+    return dict(
+        zip(map(Lane, found.priority, found.consumer, found.queue, found.tenant, strict=True), found.due, strict=True)
+    )

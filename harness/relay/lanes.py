@@ -72,7 +72,7 @@ class DueLanes:
             for route, tenants in routes.items():
                 yield from (Lane(priority, *route, tenant) for tenant in tenants)
 
-    def copy(self) -> "DueLanes":
+    def copy(self) -> DueLanes:
         made = DueLanes(self.queues)
         made._suspended = dict(self._suspended)
         made.scan_only = set(self.scan_only)

@@ -57,7 +57,7 @@ class Cursor:
     #: The batches to go before the short lease statement is tried again.
     full_batches: int = 0
 
-    def copy(self) -> "Cursor":
+    def copy(self) -> Cursor:
         return replace(self, progress=self.progress.copy())
 
     def skip_batch(self) -> None:

@@ -61,7 +61,7 @@ class WakeUp:
             if self.is_listening:
                 try:
                     select.select([self._raw], [], [], left)
-                except (OSError, ValueError):
+                except OSError, ValueError:
                     self.close()
             if self.read():
                 return True

@@ -97,7 +97,7 @@ class KeyLocks:
             f"AND ({row}.sequence - ({number} & {_SINCE}) & {_SINCE}) < {2**39})"
         )
 
-    def held(self, session: Session, service: str, limit: int | None = None) -> list["HeldKey"]:
+    def held(self, session: Session, service: str, limit: int | None = None) -> list[HeldKey]:
         """Return the keys whose next job waits for an open transaction, longest wait first. Reads one row per key."""
         if not session.scalar(text(f"SELECT EXISTS (SELECT {_LOCKS})")):
             return []

@@ -108,7 +108,7 @@ class Classifier:
         self._read = cache(self._build_read)
 
     @staticmethod
-    def of(session: Session, tables: Tables) -> "Classifier":
+    def of(session: Session, tables: Tables) -> Classifier:
         """Return the classifier for the tables that the session's role may read."""
         optional = (tables.holders, tables.job_progress, tables.job_outcomes, tables.workers)
         return _get_classifier(tables, frozenset(t for t in optional if not capabilities.has(session, t, "SELECT")))

@@ -144,7 +144,7 @@ def joined_engine(engine: Engine, database: Database) -> Iterator[None]:
 class _TestConnection(SavepointProxy):
     """Opens its savepoint at the first write. Otherwise, closing a session that only read would undo later jobs."""
 
-    def __init__(self, raw: Any, others: list["_TestConnection"]) -> None:
+    def __init__(self, raw: Any, others: list[_TestConnection]) -> None:
         super().__init__(raw)
         self._others = others
         self._position = 0

@@ -101,7 +101,7 @@ class _Blocking:
 class BlockingConnection(_Blocking):
     """A DBAPI connection whose calls run on its own event loop while the caller blocks."""
 
-    def cursor(self, *args: Any, **kwargs: Any) -> "_BlockingCursor":
+    def cursor(self, *args: Any, **kwargs: Any) -> _BlockingCursor:
         return _BlockingCursor(self._call(self._wrapped.cursor, *args, **kwargs), self._call, self._quoter)
 
 

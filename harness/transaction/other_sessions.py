@@ -17,7 +17,7 @@ log = logging.getLogger("harness")
 
 
 class _LeftOpen(NamedTuple):
-    transaction: "weakref.ref[SessionTransaction]"
+    transaction: weakref.ref[SessionTransaction]
     #: A job has failed with changes in it. Its hooks may still commit them, as after a plain task.
     is_abandoned: bool
     #: The IDs of the objects whose changes were pending then.

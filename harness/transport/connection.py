@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy
 from kombu.transport import virtual
@@ -27,8 +27,6 @@ from harness.transport.doorbell import Doorbell
 from harness.transport.pump import Pump
 from harness.transport.sending import require_connection
 from harness.worker.sidecars.process import is_worker
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -88,7 +86,7 @@ class Transport(virtual.Transport):
             )
         return found[0]
 
-    def establish_connection(self) -> "Transport":
+    def establish_connection(self) -> Transport:
         check_url(self.client.hostname)
         if Pump.of_worker(self.harness) is None:  # a worker's event loop opens connections for its replies
             with _advising_tests():
@@ -99,7 +97,7 @@ class Transport(virtual.Transport):
         super().establish_connection()
         return self
 
-    def call(self, operation: Callable[[], T]) -> T:
+    def call[T](self, operation: Callable[[], T]) -> T:
         """Query in the caller's thread, within the sender's timeout."""
         return call_reconnecting(operation, get_send_timeout(self.harness.app.conf))
 

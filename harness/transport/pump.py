@@ -37,7 +37,7 @@ MAX_UNSENT = 1000
 RETRY_AFTER = 1.0
 CLOSE_TIMEOUT = 10.0
 
-_feeding: "WeakKeyDictionary[Runtime, Pump]" = WeakKeyDictionary()
+_feeding: WeakKeyDictionary[Runtime, Pump] = WeakKeyDictionary()
 after_fork(_feeding.clear)
 
 
@@ -75,7 +75,7 @@ class Pump:
         start_native_thread(self._run)
 
     @staticmethod
-    def of_worker(harness: Runtime) -> "Pump | None":
+    def of_worker(harness: Runtime) -> Pump | None:
         """Return the pump that feeds this process's worker, if there is one."""
         detect_fork()
         return _feeding.get(harness)

@@ -6,7 +6,7 @@ import os
 import signal
 import threading
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import bootsteps, signals
 from celery._state import get_current_app
@@ -35,8 +35,6 @@ from harness.worker.sidecars.spawn import Launcher
 from harness.worker.sidecars.supervisor import Supervisor
 from harness.worker.sidecars.threads import preload_for_threads
 from harness.worker.spawning.inheritance import map_shared_memory, on_spawn
-
-T = TypeVar("T")
 
 #: Seconds between updates of the worker's metrics and activity.
 PUBLISH_EVERY = 2.0
@@ -204,7 +202,7 @@ def _publish_activity(worker: Any) -> None:
     ACTIVITY.publish(worker, active, max(len(worker_state.reserved_requests) - len(active), 0))
 
 
-def find_step(worker: Any, kind: type[T]) -> T:
+def find_step[T](worker: Any, kind: type[T]) -> T:
     """Return a worker's bootstep of this class."""
     return next(step for step in worker.steps if isinstance(step, kind))
 

@@ -4,8 +4,6 @@ The poller reads the pauses every second. The parent stops consuming paused queu
 which a pool process then moves to the inbox or, for a plain task, the outbox.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ such as one with an ETA, so a few of those would stop the worker. A new subscrip
 messages of the cancelled one can still be acknowledged.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery.worker import state as worker_state

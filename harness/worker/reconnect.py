@@ -44,7 +44,7 @@ def _start_control(step: Any, start: Callable[[Any], None], consumer: Consumer) 
 
     try:
         start(consumer)
-    except (ResourceLocked, InconsistencyError):
+    except ResourceLocked, InconsistencyError:
         if consumer.restart_count < 1:
             raise  # another worker has this name
         step.stop(consumer)

@@ -24,7 +24,7 @@ class RunCopy:
     attempt: int
     letter_id: int | None
     is_stored: bool = field(default=False, kw_only=True)
-    delete_soon: "Callable[[RunCopy], None] | None" = field(default=None, kw_only=True, repr=False, compare=False)
+    delete_soon: Callable[[RunCopy], None] | None = field(default=None, kw_only=True, repr=False, compare=False)
     is_deleted: bool = field(default=False, kw_only=True)
 
 

@@ -88,6 +88,6 @@ def gone(pid: int) -> bool:
         process = psutil.Process(pid)
         if process.status() != psutil.STATUS_ZOMBIE:
             process.wait(20)
-    except (psutil.NoSuchProcess, psutil.TimeoutExpired):
+    except psutil.NoSuchProcess, psutil.TimeoutExpired:
         return not psutil.pid_exists(pid)
     return True

@@ -52,7 +52,7 @@ def echo(job):
         (dict[str, Iterable[int]], {"a": [1]}),
         (Iterable[str], {"a": 1}),
         (Iterable[str], "ab"),
-        (Generator[int, None, None], [1]),
+        (Generator[int], [1]),
     ],
     ids=str,
 )

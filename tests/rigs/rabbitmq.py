@@ -192,5 +192,5 @@ class RabbitMQ(Service):
             with socket.create_connection(("127.0.0.1", self.port), timeout=2) as client:
                 client.sendall(b"AMQP\x00\x00\x09\x01")
                 return bool(client.recv(1))
-        except (OSError, urllib.error.URLError):
+        except OSError, urllib.error.URLError:
             return False

@@ -45,7 +45,7 @@ def until(condition: Callable[[], Any], seconds: float = 30.0, what: str = "") -
 def _describe(condition: Callable[[], Any]) -> str:
     try:
         return inspect.getsource(condition).strip()
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return repr(condition)
 
 

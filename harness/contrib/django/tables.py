@@ -97,7 +97,7 @@ def _migrate_through(harness: Harness, using: str) -> str | None:
     return report
 
 
-def _is_same_database(one: "Database", other: "Database") -> bool:
+def _is_same_database(one: Database, other: Database) -> bool:
     """Compare the addresses and, since a server can have several, ask the servers. A replica is another database."""
     from sqlalchemy.exc import DBAPIError
 

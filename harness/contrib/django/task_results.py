@@ -91,7 +91,7 @@ def load(harness: Harness, result_id: str, *, own: bool = False) -> TaskResult |
     connection = connections[get_alias(harness)]
     try:
         return _load(harness, result_id, own=own)
-    except (DatabaseUnavailable, InterfaceError, OperationalError):  # the server may have closed an idle connection
+    except DatabaseUnavailable, InterfaceError, OperationalError:  # the server may have closed an idle connection
         if not own and connection.connection is not None and not connection.is_usable():
             if not connection.autocommit:
                 raise  # the caller's transaction is lost
@@ -135,7 +135,7 @@ def _load_merged(harness: Harness, result_id: str, status: JobStatus) -> TaskRes
 def _import_task(path: str) -> Task | None:
     try:
         found = import_string(path)
-    except (ImportError, ValueError, TypeError):  # any string can be the name of a job
+    except ImportError, ValueError, TypeError:  # any string can be the name of a job
         found = None
     return found if isinstance(found, Task) else TASKS.get(path)
 

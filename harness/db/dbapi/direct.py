@@ -25,7 +25,7 @@ class SessionTimeouts(NamedTuple):
     idle_ms: int
 
 
-_timeouts: "WeakKeyDictionary[Any, SessionTimeouts]" = WeakKeyDictionary()
+_timeouts: WeakKeyDictionary[Any, SessionTimeouts] = WeakKeyDictionary()
 _READ_TIMEOUTS = (
     "SELECT current_setting('lock_timeout'), "
     "(extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval) * 1000)::int"
@@ -43,7 +43,7 @@ class DirectSql:
         self.get_session = get_session
 
     @classmethod
-    def of(cls, session: Session) -> "DirectSql":
+    def of(cls, session: Session) -> DirectSql:
         """Use a session's transaction, beginning it if necessary."""
         connection = session.connection()
         return cls(connection.connection.dbapi_connection, connection.engine, lambda: session)

@@ -23,7 +23,7 @@ DRIVER_ARGUMENTS = ("autocommit", "connection_factory", "context", "cursor_facto
 _UNREPLICATED = re.compile(
     r"s[yi]n[ck]h?r\w+ repli|r[eé]pli\w+ s[yiíì]n[ck]h?r|синхрон\w+ репл|同期レプリ|同步复制|동기식 복제", re.IGNORECASE
 )
-_asyncpg_checks: "WeakKeyDictionary[Any, Any]" = WeakKeyDictionary()
+_asyncpg_checks: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 #: For a connection of asyncpg that is committing, the SQL that has yet to precede its COMMIT.
 _asyncpg_prefixes: dict[Any, str] = {}
 

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import Dialect
@@ -29,7 +29,6 @@ from harness.db.native_threads import get_native
 from harness.db.pooling.idle_limit import IdleLimit, SurplusCloser
 
 log = logging.getLogger("harness")
-T = TypeVar("T")
 
 #: The attribute of a pool that maps each `JobLoop` to its copy. The copies are thus collected with their engine.
 _COPIES = "harness_copies"
@@ -48,7 +47,7 @@ _PROBATION_FACTOR = 10
 
 _identify_thread: Callable[[], int] = get_native("_thread", "get_ident", _thread.get_ident)
 #: By native thread, which all of gevent's greenlets share.
-_loops: dict[int, "JobLoop"] = {}
+_loops: dict[int, JobLoop] = {}
 #: What a forked process has inherited. Collecting it would close the parent's connections.
 _inherited: list[object] = []
 _IS_IN_JOB: ContextVar[bool] = ContextVar("harness_in_event_loop", default=False)
@@ -81,7 +80,7 @@ class JobLoop:
         self._lock = threading.Lock()
 
     @classmethod
-    def get(cls) -> "JobLoop":
+    def get(cls) -> JobLoop:
         """Return this thread's loop."""
         detect_fork()
         thread = _identify_thread()
@@ -108,14 +107,14 @@ class JobLoop:
         return self.loop.is_closed() or (is_busy and asyncio._get_running_loop() is None)
 
     @staticmethod
-    def find_running() -> "JobLoop | None":
+    def find_running() -> JobLoop | None:
         """Return this thread's loop if it runs the caller, unless that is the application's own use of its loop."""
         found = _loops.get(_identify_thread())
         if found is None or found.loop is not asyncio._get_running_loop():
             return None
         return found if _IS_IN_JOB.get() or not found._is_borrowed else None
 
-    def run(self, job: str, start: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, job: str, start: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run the coroutine that `start` returns. Raises UsageError inside an event loop."""
         running = asyncio._get_running_loop()
         is_other_greenlet = running is self.loop and self._lock.locked() and not _IS_IN_JOB.get()

@@ -61,7 +61,7 @@ def _load_libpq(extension: str) -> ctypes.CDLL | None:
         libpq.PQcancel.argtypes = [ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int]
         libpq.PQfreeCancel.argtypes = [ctypes.c_void_p]
         libpq.PQfreeCancel.restype = None
-    except (KeyError, OSError, AttributeError):
+    except KeyError, OSError, AttributeError:
         return None
     return libpq
 

@@ -4,8 +4,6 @@ A proxy that stops forwarding still answers TCP keepalives, so the driver would 
 slow statements too, and each attempt behind a lock would leave one more session waiting on the server.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

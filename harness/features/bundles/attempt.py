@@ -111,7 +111,7 @@ class SharedAttempt:
             self.transaction.run(lambda: self._transact(time_limit))
         except DBAPIError as error:
             self.result.sharing = Sharing.CONTENDED if self._is_contended(error) else Sharing.WORKED
-        except (DatabaseUnavailable, TransactionRefused):
+        except DatabaseUnavailable, TransactionRefused:
             pass
         return self.result
 

@@ -5,8 +5,6 @@ There is no timer: an idle worker dispatches a request immediately. A bundle onl
 broker. Each job keeps its own `JobRequest`, which receives the same callbacks as if it had been dispatched alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import pickle

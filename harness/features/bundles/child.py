@@ -1,7 +1,5 @@
 """Run a bundle in a pool process: each job takes the same steps as a single delivery."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 import time

@@ -3,8 +3,6 @@
 Celery's fixed count suits long jobs, because other workers cannot take a prefetched message.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from harness.worker.prefetch import ResubscribingQoS

@@ -4,8 +4,6 @@ The pool delivers one result per bundle, at its end. The parent needs to know mo
 process: which job is running, and how the earlier ones ended.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

@@ -1,7 +1,5 @@
 """Run the jobs of a bundle in one transaction (`together=` and `Batch`), then report each through Celery's tracer."""
 
-from __future__ import annotations
-
 import logging
 import math
 import pickle

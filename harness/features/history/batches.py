@@ -39,7 +39,7 @@ class PackedRuns:
     id: int = field(default_factory=lambda: secrets.randbits(62))
 
     @classmethod
-    def of(cls, runs: Sequence[StoredRun], end: datetime, keys: Iterable[int]) -> "PackedRuns":
+    def of(cls, runs: Sequence[StoredRun], end: datetime, keys: Iterable[int]) -> PackedRuns:
         """Pack runs column by column, which compresses best."""
         rows = [
             run._replace(

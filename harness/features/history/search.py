@@ -54,7 +54,7 @@ class Term:
     texts: frozenset[str]
 
     @classmethod
-    def parse(cls, name: str | None, text: str) -> "Term":
+    def parse(cls, name: str | None, text: str) -> Term:
         """Read a value as plain text, as JSON and as Python prints it. A number also finds a string with its digits."""
         bare = _unquote(text.strip())
         texts = {text, bare}
@@ -101,7 +101,7 @@ class Search:
     problem: str
 
     @classmethod
-    def parse(cls, words: str) -> "Search":
+    def parse(cls, words: str) -> Search:
         """Read any text. A value can contain spaces and `=` itself, so no reading is ruled out."""
         whole = [Term.parse(None, words)]
         if pair := _PAIR.fullmatch(words.strip()):

@@ -13,7 +13,7 @@ from harness.jobs.options.keys import build_tenant_key
 from harness.jobs.options.option import Definition, NewOption
 
 #: For each app, the limits of each of its jobs, by the limit's and the job's name.
-_defined: "WeakKeyDictionary[Any, dict[str, dict[str, Limit]]]" = WeakKeyDictionary()
+_defined: WeakKeyDictionary[Any, dict[str, dict[str, Limit]]] = WeakKeyDictionary()
 
 
 def _as_tuple(value: Any) -> tuple[Any, ...]:

@@ -61,7 +61,7 @@ class Allowance:
         """The seconds by which the burst lets starts run ahead of the rate."""
         return ((self.burst or 1) - 1) * (self.spacing or 0.0)
 
-    def overridden_by(self, other: "Allowance | None") -> "Allowance":
+    def overridden_by(self, other: Allowance | None) -> Allowance:
         if other is None:
             return self
         return Allowance(other.concurrency or self.concurrency, other.rate or self.rate, other.burst or self.burst)
@@ -133,7 +133,7 @@ class Limit:
         """Return the factor by which priorities sort with the most urgent first, or None if they do not count."""
         return (-1 if highest_first else 1) if self.prioritized else None
 
-    def agrees_with(self, other: "Limit") -> bool:
+    def agrees_with(self, other: Limit) -> bool:
         """Return whether two definitions of one name set the same numbers. Their keys may be built differently."""
         mine, theirs = (
             (each.concurrency, each.allowance.spacing, each.burst or 1, each.key is None, each.prioritized)

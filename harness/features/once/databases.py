@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from sqlalchemy import URL, exists, select, text
 from sqlalchemy.exc import DBAPIError
@@ -31,7 +31,6 @@ from harness.store.inbox import Arrival
 from harness.store.store import FeatureRowsUnavailable
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
 
-T = TypeVar("T")
 #: The most databases that are used at a time.
 _PARALLEL = 64
 #: Seconds after which a transaction loses its connection, because the server may have frozen.
@@ -71,7 +70,7 @@ class OnceDatabase:
 
 
 @dataclass(frozen=True, slots=True)
-class Visit(Generic[T]):
+class Visit[T]:
     """The `result` of an operation on the database `name`, or its `error`."""
 
     name: str
@@ -108,9 +107,7 @@ class OnceDatabases:
             problem = f"{type_name(error)}: {masked(safe_str(error))}"
             raise ConfigError(f"The function in once_databases= did not return databases. {problem}") from error
 
-    def visit(
-        self, operation: Callable[[OnceDatabase], T], *, only: str | None = None
-    ) -> Generator[Visit[T], None, None]:
+    def visit[T](self, operation: Callable[[OnceDatabase], T], *, only: str | None = None) -> Generator[Visit[T]]:
         """Run `operation` on each database, or `only` on a Django alias, and yield the results as they come."""
         try:
             references = [each for each in self.list_references() if only in (None, get_django_alias(each))]
@@ -124,7 +121,7 @@ class OnceDatabases:
         finally:
             threads.shutdown(wait=False, cancel_futures=True)
 
-    def _visit(self, reference: Any, operation: Callable[[OnceDatabase], T]) -> Visit[T]:
+    def _visit[T](self, reference: Any, operation: Callable[[OnceDatabase], T]) -> Visit[T]:
         TIMEOUT.set(_LONGEST_TRANSACTION)
         try:
             pool = _create_pool(reference, str(self.fences.table.schema))
@@ -159,7 +156,7 @@ class OnceDatabases:
             return any(visit.result for visit in visits)
 
 
-def _in_transaction(operation: Callable[[Session], T], database: OnceDatabase) -> T:
+def _in_transaction[T](operation: Callable[[Session], T], database: OnceDatabase) -> T:
     with database.begin_on_fences() as session:
         return operation(session)
 

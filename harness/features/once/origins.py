@@ -31,7 +31,7 @@ class TransactionOrigin:
 
 
 _OWN_SESSIONS = (StoreSession, WorkSession)
-_origins: "WeakKeyDictionary[Session, TransactionOrigin]" = WeakKeyDictionary()
+_origins: WeakKeyDictionary[Session, TransactionOrigin] = WeakKeyDictionary()
 
 
 class OriginsStep(bootsteps.Step):

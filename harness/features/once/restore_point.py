@@ -20,7 +20,7 @@ from harness.transaction.other_sessions import has_changes
 _HAS_WRITTEN = "SELECT pg_current_xact_id_if_assigned() IS NOT NULL"
 
 
-def create_restore_point(owner: Session | Connection, connection: Connection, task_id: str) -> "RestorePoint":
+def create_restore_point(owner: Session | Connection, connection: Connection, task_id: str) -> RestorePoint:
     """Return the point to which the transaction returns if the attempt fails. `owner` was given to `once()`."""
     session = owner if isinstance(owner, Session) else _find_session(connection)
     if session is None:  # nothing tells who has begun the transaction of a bare connection

@@ -4,8 +4,6 @@ Google's client pulls and extends leases in its own threads. During a long datab
 pulling stops.
 """
 
-from __future__ import annotations
-
 import queue
 import re
 import time

@@ -3,8 +3,6 @@
 One connection serves all sources on the app's broker, including the replay queues of other source kinds.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Sequence

@@ -61,7 +61,7 @@ class JointPulse:
         self._pulse(succeeded and now - min(self._succeeded_at) < STUCK_AFTER)
 
 
-def _run_in_thread(receiver: "Receiver", stop: threading.Event) -> None:
+def _run_in_thread(receiver: Receiver, stop: threading.Event) -> None:
     try:
         receiver.run(stop)
     finally:

@@ -1,7 +1,5 @@
 """Ingest Redis streams through a consumer group. Requires Redis 7 or Valkey."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

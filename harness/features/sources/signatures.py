@@ -1,7 +1,5 @@
 """Verify webhook HMAC signatures, with presets for common senders."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -1,7 +1,5 @@
 """`Harness.receive` and `Harness.source`, with the validation of source declarations."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Ingest signed HTTP requests. Each is answered after its commit, and concurrent requests share a transaction."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import queue

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import textwrap
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from celery import Task
 
@@ -74,10 +74,8 @@ CORE_OPTIONS: tuple[Option, ...] = (
     TOGETHER,
 )
 
-Root = TypeVar("Root", bound=type)
 
-
-def declare_options(root: Root) -> Root:
+def declare_options[Root: type](root: Root) -> Root:
     """Decorate `JobTask` with the default of each of the core's options."""
     for option in CORE_OPTIONS:
         option.declare(root)

@@ -44,7 +44,7 @@ class _Lock(Option):
 def _has_fields(value: Any) -> bool:
     try:
         return isinstance(value, str) and bool(list_parameters(value))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

@@ -19,7 +19,7 @@ def _check_gate(gate: Callable[..., object] | None, definition: Definition) -> N
     reject_async(gate, f"{definition.name}: can_replay=", "session, arguments")
     try:
         signature = read_signature(gate, follow_wrapped=False)  # a decorator may supply or drop arguments
-    except (TypeError, ValueError):  # it has none
+    except TypeError, ValueError:  # it has none
         return
     try:
         signature.bind("session", "arguments")

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import lru_cache
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection, TextClause
 from sqlalchemy.dialects.postgresql.psycopg2 import PGDialect_psycopg2
@@ -25,10 +25,8 @@ from harness.store.enqueue import Statement, with_texts
 from harness.transaction.notify import hint_after_commit, hint_after_django_commit
 
 log = logging.getLogger("harness")
-T = TypeVar("T")
-R = TypeVar("R")
 #: Yields statements, receives their rows, and returns results that have an `is_new` attribute.
-Steps = Generator[Statement, Any, list[T]]
+type Steps[T] = Generator[Statement, Any, list[T]]
 #: Their connections and cursors have an `execute` too, which does not take SQLAlchemy's statements.
 _DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pg8000")
 _HAS_TABLE = with_texts("SELECT to_regproc(:name) IS NOT NULL AS found", "name")
@@ -75,13 +73,13 @@ def unscoped(session: Any) -> Any:
     return session.registry() if hasattr(session, "registry") else session
 
 
-def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: bool = True) -> list[T]:
+def run_steps[T](harness: Runtime, session: Any, steps: Steps[T], *, autoflush: bool = True) -> list[T]:
     """Store messages in the transaction of a synchronous session or connection, and wake the relays when it commits."""
     with harness.divert_send(unscoped(session)) as target:
         return execute_steps(harness, target, steps, autoflush=autoflush)
 
 
-def execute_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: bool = True) -> list[T]:
+def execute_steps[T](harness: Runtime, session: Any, steps: Steps[T], *, autoflush: bool = True) -> list[T]:
     """Execute `steps` on this very session or connection, even in a test."""
     target = session.connection() if isinstance(session, Session) and not autoflush else session
     try:
@@ -122,7 +120,7 @@ def mark_changed(session: Any) -> None:
         zope.mark_changed(session)
 
 
-def run_async(
+def run_async[T, R](
     harness: Runtime, session: Any, steps: Steps[T], method: str, pick: Callable[[list[T]], R]
 ) -> Coroutine[Any, Any, R]:
     """Return a coroutine that executes `steps` on an asynchronous session or connection, for `Harness.<method>`.

@@ -1,7 +1,5 @@
 """Build the rows for an enqueued chain, group or chord: the messages that `apply_async` would publish first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session
@@ -11,13 +11,11 @@ from harness.core.errors import UsageError
 from harness.transaction.transaction import current_transaction
 from harness.transaction.types import UnawaitedCall
 
-T = TypeVar("T")
-
 #: The attribute of a session or connection that holds its calls, each with the transaction that was open at the time.
 _CALLS = "harness_unawaited"
 
 
-def require_await(session: Any, method: str, run: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
+def require_await[T](session: Any, method: str, run: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
     """Return a coroutine for `run`. Until it has finished, neither `session` nor the running job can commit."""
     call = UnawaitedCall(
         f"harness.{method}() was called with an asynchronous session but not awaited, so the transaction would commit "

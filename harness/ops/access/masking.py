@@ -1,7 +1,5 @@
 """Mask the stored records that operators see: dead letters, inbox rows and audit entries."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

@@ -1,14 +1,12 @@
 """The access rules behind every read and action: permissions, tenants, clearance and the auditing of reads."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from sqlalchemy import insert, text
 from sqlalchemy.exc import DBAPIError
@@ -41,7 +39,6 @@ QUERY_CANCELED = "57014"
 #: These queries are too short for JIT compilation to pay off.
 _CONFIGURE = "SELECT set_config('statement_timeout', %(timeout)s, true), set_config('jit', 'off', true)"
 
-T = TypeVar("T")
 #: Called inside an action's transaction with its result.
 Then = Callable[[Session, Any], None]
 
@@ -116,7 +113,7 @@ class Scope:
         needed = self.identity.clearance_for(tenant, *self.permissions) if self.clearance.is_on else 0
         return self.identity.clearance_for(tenant, permission) >= max(needed, 0)
 
-    def cached(self, query: Callable[[], T], *key: Hashable, grace: float = GRACE) -> T:
+    def cached[T](self, query: Callable[[], T], *key: Hashable, grace: float = GRACE) -> T:
         """Run `query` through the cache. Results that depend on data levels are never cached."""
         if self.cache is None or not self.sees_all_levels:
             return query()
@@ -224,7 +221,7 @@ class Scope:
         visible = self.visible_by_id(session, (row["letter_id"] for row in rows))
         return [row for row in rows if row["letter_id"] in visible]
 
-    def _cleared(self, session: Session, rows: list[T], data: Iterable[JobData]) -> list[T]:
+    def _cleared[T](self, session: Session, rows: list[T], data: Iterable[JobData]) -> list[T]:
         if self.sees_all_levels or not rows:
             return rows
         jobs = list(data)
@@ -235,7 +232,7 @@ class Scope:
             if levels[job.id] <= self.identity.clearance_for(job.tenant, *self.permissions)
         ]
 
-    def scan(
+    def scan[T](
         self,
         session: Session,
         fetch: Callable[[T | None, int], list[T]],

@@ -1,7 +1,5 @@
 """Create, list and revoke the console's access tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

@@ -58,7 +58,7 @@ def _list_required(task: Any) -> list[Parameter]:
         return []
     try:
         parameters = read_signature(task.run).parameters.values()
-    except (TypeError, ValueError):  # not a Python function
+    except TypeError, ValueError:  # not a Python function
         return []
     variadic = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
     return [it for it in parameters if it.default is Parameter.empty and it.kind not in variadic]

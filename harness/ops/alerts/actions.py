@@ -1,7 +1,5 @@
 """Read, retry and mute alerts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime

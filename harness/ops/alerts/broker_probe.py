@@ -26,7 +26,7 @@ class _Probe:
     connected_at: float = -math.inf
 
 
-_probes: "WeakKeyDictionary[Runtime, _Probe]" = WeakKeyDictionary()
+_probes: WeakKeyDictionary[Runtime, _Probe] = WeakKeyDictionary()
 
 
 def is_broker_reachable(harness: Runtime) -> bool:

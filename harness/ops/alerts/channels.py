@@ -223,7 +223,7 @@ def _better_stack(url: str, token: str, fields: Mapping[str, Any], delivery: Not
     )
     try:
         return str(response["data"]["id"])
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         raise NotSent("Better Stack's response has no incident ID") from None
 
 
@@ -238,7 +238,7 @@ def _find_incident(incidents: str, headers: dict[str, str], team: dict[str, str]
                 if key in json.dumps(incident["attributes"].get("metadata")):
                     return str(incident["id"])
             url = (page.get("pagination") or {}).get("next")
-        except (KeyError, TypeError, AttributeError):
+        except KeyError, TypeError, AttributeError:
             raise NotSent("Better Stack's response is not a list of incidents") from None
         if not url:
             return None

@@ -1,7 +1,5 @@
 """Read, verify, seal and export the audit log and the messages that it retains."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -41,7 +41,7 @@ class Diagnosis:
     means: str
     do: str
 
-    def substitute(self, placeholder: str, value: str) -> "Diagnosis":
+    def substitute(self, placeholder: str, value: str) -> Diagnosis:
         """Return a copy with a placeholder such as ROLE filled in, so that its command can be pasted."""
         return replace(self, do=self.do.replace(placeholder, shlex.quote(value)))
 

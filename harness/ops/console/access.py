@@ -3,8 +3,6 @@
 A session starts with a token, or with the one-time link that `harness console` prints.
 """
 
-from __future__ import annotations
-
 import inspect
 import secrets
 import threading

@@ -3,8 +3,6 @@
 Serve it with `celery -A yourapp harness console`, or mount it in another app.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Format times, numbers, charts, arguments and URLs."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Mapping, Sequence
@@ -34,7 +32,7 @@ def parse_zone(name: str | None) -> tzinfo:
     """Parse the browser's time zone, falling back to UTC."""
     try:
         return ZoneInfo(unquote(name)) if name else UTC
-    except (ValueError, OSError, KeyError):
+    except ValueError, OSError, KeyError:
         return UTC
 
 

@@ -3,8 +3,6 @@
 Each page is a function of a `View`. A live page asks for its own address again, so it equals a reload.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from contextlib import suppress

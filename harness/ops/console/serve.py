@@ -1,7 +1,5 @@
 """Run the console as a standalone server."""
 
-from __future__ import annotations
-
 import gc
 import signal
 import socket

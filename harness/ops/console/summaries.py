@@ -1,7 +1,5 @@
 """Describe causes, dead letters and jobs: status, impact, next action and replay safety."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The context of a page request, and template rendering."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets
@@ -27,7 +25,7 @@ from harness.ops.console.format import TimeFormatter, build_url
 from harness.ops.console.summaries import TO_QUEUE, describe_bulk
 from harness.ops.jobs.unfinished import UnfinishedTasks
 from harness.ops.letters.causes import CauseReader
-from harness.ops.request import Choice, Selection, parse_number, read_choice
+from harness.ops.request import Selection, parse_number, read_choice
 
 #: Query parameters that links do not preserve.
 TRANSIENT_PARAMETERS = ("do", "told", "started")
@@ -171,7 +169,7 @@ class View:
         """Return a numeric query parameter, or None."""
         return parse_number(self.query.get(name, ""))
 
-    def choice(self, name: str, choices: Iterable[Choice]) -> Choice | None:
+    def choice[Choice: str](self, name: str, choices: Iterable[Choice]) -> Choice | None:
         """Return the choice that a query parameter names, or None if it is empty. Raises InvalidRequest."""
         return read_choice(text, name, choices) if (text := self.query.get(name)) else None
 

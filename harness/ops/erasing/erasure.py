@@ -1,7 +1,5 @@
 """Erase every stored copy of a job's or a tenant's arguments, and expire the audit log's messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import astuple, dataclass, field, replace

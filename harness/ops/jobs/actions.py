@@ -1,7 +1,5 @@
 """Enqueue, reschedule and cancel jobs on behalf of one identity."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime

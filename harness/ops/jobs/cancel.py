@@ -181,7 +181,7 @@ def cancel_unless_started(harness: Runtime, row: InboxRow, actor: str, reason: s
         return job_id if cancel_job(harness, job_id, actor, reason, task=row.task) is Cancellation.cancelled else None
     try:
         _cancel_row(harness, row, actor, reason, wait_ms=BUSY_AFTER_MS)
-    except (NotWaiting, JobBusy):
+    except NotWaiting, JobBusy:
         return None
     _mark_revoked(harness, Key(job_id, row.consumer), actor)
     return job_id
@@ -408,7 +408,7 @@ class _Canceller:
         wait = 1 if found.status.state is JobState.running else BUSY_AFTER_MS
         try:
             _cancel_row(harness, row, self.actor, self.reason, then, wait_ms=wait)
-        except (NotWaiting, JobBusy):
+        except NotWaiting, JobBusy:
             return False
         if not found.shares_id:  # the result backend has one entry for each ID
             _mark_revoked(harness, Key(self.job_id, row.consumer), self.actor)

@@ -1,7 +1,5 @@
 """Show the use of limits, and override or reset single keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Gather all that is known about one ID: its stored rows, its recorded runs, where it is now, and its workflow."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field, replace

@@ -1,7 +1,5 @@
 """Pause and resume jobs on behalf of one identity."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial

@@ -1,12 +1,10 @@
 """Read jobs on behalf of one identity, with the same scoping, masking and auditing as dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy.orm import Session
 
@@ -49,8 +47,6 @@ MAX_STEERING = 20
 _MAY_RUN = (HistoryState.sent, HistoryState.claimed, HistoryState.running, HistoryState.cancelled)
 _OF_KEY = "other jobs of its key"
 _PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
-
-T = TypeVar("T")
 
 
 class JobReader(Collaborator):
@@ -262,7 +258,7 @@ class JobReader(Collaborator):
         """Count the jobs that the relay should have published, and return that with the longest delay in seconds."""
         return self._count(partial(self.store.waiting.count_late, caps=get_caps(self.harness)), "late") or (0, 0.0)
 
-    def _count(self, query: Callable[..., T], *key: Hashable, grace: float = GRACE) -> T | None:
+    def _count[T](self, query: Callable[..., T], *key: Hashable, grace: float = GRACE) -> T | None:
         """Run a query through the cache. Return None with limited clearance, as counts would disclose hidden jobs."""
         self.scope.require(Permission.view)
 

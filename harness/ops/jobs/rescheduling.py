@@ -1,7 +1,5 @@
 """Change the due time of waiting jobs, and say what that did not achieve. These functions do not authorise."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ No single table lists them. A lease proves that a job runs, and so does a tracke
 nothing until it commits, so it is known only from its worker's report, which is a few seconds old.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Read the run history on behalf of one identity, with the same scoping and auditing as dead letters."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

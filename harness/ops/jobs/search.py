@@ -3,8 +3,6 @@
 No index holds them. The server picks the rows whose bytes could match, and their masked arguments then decide.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Find what silent workers last reported, without the tasks of which something newer is known."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ Each action commits together with its audit entry, and `then` adds writes to tha
 already published is left unchanged. These functions do not authorise: operator requests go through `Admin`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

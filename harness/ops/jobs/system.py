@@ -1,7 +1,5 @@
 """Read the state of a service's processes, queues and schedule."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import replace

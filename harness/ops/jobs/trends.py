@@ -1,7 +1,5 @@
 """Read the throughput, depth, waits and durations of a task, a queue or the whole service over time."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Find the tasks that have not finished: in the workers' reports, in the inbox and in samples of the queues."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tell how each worker is doing, and drain or resume one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal

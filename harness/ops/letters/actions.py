@@ -1,7 +1,5 @@
 """Replay, edit and discard dead letters on behalf of one identity."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@
 operation survives a crash. Jobs that fail after the confirmation are not included.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time
@@ -237,7 +235,7 @@ def _process_one(
             )
         else:
             discard(*where, operation.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
-    except (Ended, DatabaseUnavailable):
+    except Ended, DatabaseUnavailable:
         raise
     except Exception as error:  # one failure must not block the rest
         if not isinstance(error, Refused):

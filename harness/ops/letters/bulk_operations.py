@@ -1,7 +1,5 @@
 """Start, stop and list bulk operations on behalf of one identity."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from hashlib import sha256

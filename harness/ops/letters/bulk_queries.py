@@ -101,7 +101,7 @@ class BulkAct:
     retrying: int = 0
     retries: Retries | None = None
 
-    def with_retries(self, retries: Retries | None) -> "BulkAct":
+    def with_retries(self, retries: Retries | None) -> BulkAct:
         """Return a copy that reports these retries."""
         is_limited = self.state is ActState.running and self.stop_after is not None
         return replace(self, retries=retries, retrying=self.retrying if is_limited or not retries else retries.count)

@@ -4,8 +4,6 @@ With full clearance they come from the counter tables. Those counts would disclo
 clearance they are built from the visible rows among the newest thousand.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

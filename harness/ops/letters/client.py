@@ -1,7 +1,5 @@
 """`harness.dead_letters()`: the console's operations, for an application's own views, tasks and tests."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import logging
@@ -261,7 +259,7 @@ class DeadLetterClient:
         try:
             with suspended():
                 yield Scope(self._harness, self._identity)
-        except (NotFound, NoSuchDeadLetter):
+        except NotFound, NoSuchDeadLetter:
             raise NoSuchDeadLetter("No such dead letter.") from None
 
     def _load_type_hints(self) -> None:

@@ -4,8 +4,6 @@ The new job's ID is derived from the old one, and it keeps the queue, headers an
 in the same transaction.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import json
@@ -215,7 +213,7 @@ def _count_shared(one: Any, other: Any) -> int:
     if isinstance(one, dict) and isinstance(other, dict):
         return sum(_count_shared(one[name], other[name]) for name in one.keys() & other.keys())
     if isinstance(one, list) and isinstance(other, list):
-        return sum(map(_count_shared, one, other))
+        return sum(map(_count_shared, one, other, strict=False))
     return int(one == other)
 
 

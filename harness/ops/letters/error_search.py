@@ -1,7 +1,5 @@
 """Select dead letters by the text of their errors, without confirming a masked value."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from harness.ops.access.identity import Permission

@@ -1,7 +1,5 @@
 """Summarise the error messages of causes. One `raise` can report very different errors."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ Rows of other tenants and rows above the identity's clearance are omitted. Argum
 `view_payload`, have their secrets masked, and reading arguments is audited in the same transaction.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Such a job is in the inbox, and its dead letter stays `replayed` until its last attempt, which may take many minutes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -79,7 +79,7 @@ def _find_failing_sidecars(harness: Runtime, database: Database) -> list[Part]:
         with _begin(database) as session:
             failing = RoleLeases(harness.store, service).list_failing(session)
             heartbeats = harness.store.heartbeats.seen(session, service)
-    except (DatabaseUnavailable, DBAPIError):  # the other parts say why
+    except DatabaseUnavailable, DBAPIError:  # the other parts say why
         return []
     running = {seen.role for seen in heartbeats if seen.age <= MAX_HEARTBEAT_AGE}
     advice = "hangs or keeps failing. See that worker's log, and restart it if no other worker takes over."
@@ -182,7 +182,7 @@ def _publishing(harness: Runtime, database: Database) -> list[Part]:
     try:
         with _begin(database) as session:
             rows = harness.store.waiting.find(session, harness.settings.service, JobFilter((Wait.broker,)), limit=1)
-    except (DatabaseUnavailable, DBAPIError):  # the other parts say why
+    except DatabaseUnavailable, DBAPIError:  # the other parts say why
         return []
     advice = "To list them all: celery -A yourapp harness inbox --state stuck"
     return [

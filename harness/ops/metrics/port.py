@@ -276,6 +276,6 @@ class _Silent(WSGIRequestHandler):
         """Suppress the access log, which probes would flood."""
 
 
-_servers: "WeakSet[WSGIServer]" = WeakSet()
+_servers: WeakSet[WSGIServer] = WeakSet()
 # A process that a task leaves behind would otherwise keep the next worker from listening.
 os.register_at_fork(after_in_child=lambda: detach(server.fileno() for server in _servers))

@@ -1,7 +1,5 @@
 """Empty a copy of a database, so that its workers do not repeat the work that waits in the original."""
 
-from __future__ import annotations
-
 from sqlalchemy import Table, text
 from sqlalchemy.orm import Session
 

@@ -1,7 +1,5 @@
 """Hand a service's waiting work to the broker, so that plain Celery workers can run it after the harness is removed."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import closing, suppress

@@ -20,7 +20,7 @@ class Question(NamedTuple):
     sql: str
 
     @classmethod
-    def exists(cls, table: Table, condition: str) -> "Question":
+    def exists(cls, table: Table, condition: str) -> Question:
         """Ask whether the service has a row that meets `condition`."""
         return cls(table, f"EXISTS (SELECT FROM {table.fullname} WHERE service = %(service)s AND {condition})")
 

@@ -35,7 +35,7 @@ class Checkpoint(NamedTuple):
         return _PREFIX + f"[{self.number}, {text}]".encode()
 
     @classmethod
-    def decode(cls, stored: bytes | memoryview | None) -> "Checkpoint":
+    def decode(cls, stored: bytes | memoryview | None) -> Checkpoint:
         """Read the `result` column of a fence."""
         data = bytes(stored or b"")
         return cls(*json.loads(data.removeprefix(_PREFIX))) if data.startswith(_PREFIX) else cls()

@@ -28,7 +28,7 @@ class JobColumns(NamedTuple):
     tenant: str | None
 
     @classmethod
-    def of(cls, arrival: Arrival) -> "JobColumns":
+    def of(cls, arrival: Arrival) -> JobColumns:
         return cls(arrival.job_id, arrival.consumer, arrival.service, arrival.task, arrival.tenant)
 
     @property

@@ -4,7 +4,7 @@ import time
 from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import func, select
 
@@ -25,8 +25,6 @@ from harness.testing.rehearsal.journal import (
 )
 from harness.worker.reporting.runs import RunOutcome
 
-E = TypeVar("E", bound=JobEvent)
-
 
 @dataclass(slots=True)
 class History:
@@ -37,7 +35,7 @@ class History:
     not_ready_since: float | None = None
     _by_kind: dict[type, list[Any]] = field(default_factory=lambda: defaultdict(list))
 
-    def select(self, kind: type[E]) -> list[E]:
+    def select[E: JobEvent](self, kind: type[E]) -> list[E]:
         return self._by_kind[kind]
 
     def count(self, kind: type[JobEvent]) -> int:

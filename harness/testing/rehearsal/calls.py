@@ -61,7 +61,7 @@ class RehearsedCall:
     """
 
     #: The latest call of a handler under test in this process.
-    latest: "RehearsedCall | None" = None
+    latest: RehearsedCall | None = None
 
     def __init__(self, job_id: str, task: Any, plan: FaultPlan, journal: WorkerJournal) -> None:
         self.job_id = job_id
@@ -77,7 +77,7 @@ class RehearsedCall:
         self._has_injected_error = False
 
     @classmethod
-    def find(cls) -> "RehearsedCall | None":
+    def find(cls) -> RehearsedCall | None:
         """Return the call whose handler is running, or whose transaction is being flushed and committed."""
         call = cls.latest
         return call if call is not None and (call.is_in_handler or call._has_transaction) else None

@@ -172,7 +172,7 @@ class RehearsedRun:
         """The states in which the job and any second job were left."""
         return {run.end for run in self._list_runs()}
 
-    def _list_runs(self) -> list["RehearsedRun"]:
+    def _list_runs(self) -> list[RehearsedRun]:
         return [self] if self.second is None else [self, self.second]
 
     @property
@@ -241,7 +241,7 @@ class RehearsedRun:
         stage.wait(has_stopped, seconds)
         return True
 
-    def _send_second(self) -> "RehearsedRun":
+    def _send_second(self) -> RehearsedRun:
         signature = self._signature.clone().set(task_id=str(uuid7()))
         self.second = RehearsedRun(self._stage, signature, self._observe, None)
         self._stage.sender.send(signature, self.second.job_id)

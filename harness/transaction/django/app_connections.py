@@ -71,7 +71,7 @@ class _Preopened:
         self._timer: threading.Timer | None = None
 
     @classmethod
-    def of(cls, wrapper: Any) -> "_Preopened":
+    def of(cls, wrapper: Any) -> _Preopened:
         if not isinstance(preopened := wrapper.get_new_connection, cls):
             preopened = vars(wrapper)["get_new_connection"] = cls(preopened)
         return preopened

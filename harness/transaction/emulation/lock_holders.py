@@ -11,15 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy.util import await_only
 
 from harness.db.statements import Traits
 from harness.transaction.misuse.probes import read_advisory_locks
 from harness.transaction.observer import JobObserver
-
-T = TypeVar("T")
 
 #: Seconds to wait for a holder that sends nothing. It may be waiting in turn.
 MAX_IDLE = 30.0
@@ -59,7 +57,7 @@ class LockHolders:
         self._holds: dict[object, Hold] = {}
         self._last_users: dict[object, object] = {}
 
-    def run_when_free(
+    def run_when_free[T](
         self,
         connection: object,
         traits: Traits,

@@ -82,7 +82,7 @@ def _compile_functions(source: str) -> list[CodeType]:
     """Return the code of a module and of everything that it defines, without running any."""
     try:
         found = [compile(source, "<source>", "exec", dont_inherit=True)]
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []
     for code in found:
         found.extend(each for each in code.co_consts if isinstance(each, CodeType))

@@ -226,7 +226,9 @@ class _Contents:
 
     def is_unchanged(self) -> bool:
         """Return whether each object still holds the very same objects."""
-        return list(map(len, self._sized)) == self._lengths and all(map(is_, self._list_held(), self._held))
+        return list(map(len, self._sized)) == self._lengths and all(
+            map(is_, self._list_held(), self._held, strict=False)
+        )
 
     def _add(self, value: Any) -> None:
         kind = type(value)
@@ -286,7 +288,7 @@ class _Rest:
             return False
         return (
             self._seen.intersection(visited) == self._skipped
-            and all(map(is_, map(_get_object, self._start), map(_get_object, pending)))
+            and all(map(is_, map(_get_object, self._start), map(_get_object, pending), strict=False))
             and list(map(_get_name, islice(pending, len(self._start)))) == self._start_names
             and self._contents.is_unchanged()
         )
@@ -315,7 +317,7 @@ class Recorded:
             if len(sample) < _MANY:
                 continue
             shared = earlier.get(id(value), [])
-            if len(shared) == len(sample) and all(map(is_, shared, sample)):
+            if len(shared) == len(sample) and all(map(is_, shared, sample, strict=False)):
                 recording.collections[index] = (name, value, length, shared)
             else:
                 shared = sample
@@ -474,7 +476,7 @@ def _has_only_grown(collection: Any, length: int, sample: list[Any]) -> bool:
         return all(key in collection and (old is _MISSING or _equal(collection[key], old)) for key, old in sample)
     if isinstance(collection, set):
         return collection.issuperset(sample)
-    return all(map(is_, collection, sample)) or all(map(_equal, collection, sample))
+    return all(map(is_, collection, sample, strict=False)) or all(map(_equal, collection, sample, strict=False))
 
 
 def _equal(first: object, second: object) -> bool:
@@ -524,7 +526,7 @@ def _read(place: Any, key: Any) -> object:
     """Return a dictionary's item, or another object's attribute, or else `_MISSING`."""
     try:
         return dict.get(place, key, _MISSING) if issubclass(type(place), dict) else object.__getattribute__(place, key)
-    except (AttributeError, ValueError):  # an empty slot or cell
+    except AttributeError, ValueError:  # an empty slot or cell
         return _MISSING
 
 

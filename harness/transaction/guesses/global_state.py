@@ -57,12 +57,12 @@ class Globals:
         self._handler = _read_stack() if self.read else ([], [])
         self._was_alone = bool(self.read) and _is_alone()
 
-    def is_same(self, other: "Globals") -> bool:
+    def is_same(self, other: Globals) -> bool:
         """Return whether both have recorded the very same code and values."""
         if [each.name for each in self.read] != [each.name for each in other.read]:
             return False
         ours, theirs = self._list_objects(), other._list_objects()
-        return len(ours) == len(theirs) and all(map(is_, ours, theirs))
+        return len(ours) == len(theirs) and all(map(is_, ours, theirs, strict=False))
 
     def _list_objects(self) -> list[object]:
         read = ((each.place, each.value) for each in self.read)
@@ -81,7 +81,7 @@ class Globals:
 
         If another thread or coroutine may have changed it, that is assumed unless the handler's code assigns it.
         """
-        handler = (each for each in map(Code, *self._handler) if each.code.co_name != "<module>")
+        handler = (each for each in map(Code, *self._handler, strict=False) if each.code.co_name != "<module>")
         return (self._was_alone and _is_alone()) or _assigns(_follow(handler), found)
 
 

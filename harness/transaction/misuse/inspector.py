@@ -4,14 +4,11 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from harness.db.dbapi.drivers import TxStatus, get_backend_pid, get_status
 from harness.db.guard import Phase
 from harness.transaction.misuse import probes
 from harness.transaction.transaction import JobTransaction
-
-T = TypeVar("T")
 
 #: Seconds for which another thread waits for a statement of the handler to end.
 _BUSY_WAIT = 1.0
@@ -55,7 +52,7 @@ class Inspector:
         """Record that the handler's writes so far are committed."""
         self._written = self._transaction.guard.seen.statements, frozenset()
 
-    def ask(self, probe: Callable[[], T]) -> T | None:
+    def ask[T](self, probe: Callable[[], T]) -> T | None:
         """Call `probe`, which uses the job's connection. Return None if that is impossible now."""
         job = self._transaction
         with job.lock:
@@ -78,7 +75,7 @@ class Inspector:
         """Whether the job's transaction stays open during a question. Another thread cannot delay its commit."""
         return self._transaction.guard.phase is Phase.HANDLER or threading.get_ident() == self._transaction.thread_id
 
-    def _ask_elsewhere(self, probe: Callable[[probes.Run], T]) -> T:
+    def _ask_elsewhere[T](self, probe: Callable[[probes.Run], T]) -> T:
         with self._transaction.database.begin("probe") as session:
             return probe(lambda sql: list(session.connection().exec_driver_sql(sql)))
 

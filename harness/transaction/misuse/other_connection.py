@@ -17,7 +17,7 @@ from harness.transaction.misuse import probes
 from harness.transaction.misuse.bookkeeping import find_target, is_bookkeeping
 from harness.transaction.misuse.probes import DryRunResult, Locks
 from harness.transaction.observer import EARLY_UNLOCK, JobObserver, find_caller
-from harness.transaction.transaction import JobTransaction, T
+from harness.transaction.transaction import JobTransaction
 
 STALE_READS_ALLOWED: ContextVar[bool] = ContextVar("harness_stale_reads", default=False)
 #: Jobs are being enqueued under IDs of the caller's choice, so a retry adds none.
@@ -92,7 +92,7 @@ class OtherConnection:
     def transaction(self) -> JobTransaction:
         return self.observer.transaction
 
-    def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+    def send[T](self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         """Call `execute` to send `sql`. Raises TransactionRefused for a write or a stale read, before it commits."""
         traits = inspect_sql(sql)
         if _HAS_OWN_IDS.get() and mentions(sql, "inbox"):
@@ -162,7 +162,7 @@ class OtherConnection:
             return self.is_postgres and get_status(self.raw) in (TxStatus.IDLE, TxStatus.OPEN)
         return False
 
-    def _send_in_thread(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+    def _send_in_thread[T](self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         """Let a thread work in transactions of its own, as long as it does not need the job's uncommitted writes."""
         traits = inspect_sql(sql)
         inspector = self.observer.inspector
@@ -183,7 +183,7 @@ class OtherConnection:
             )
         return execute()
 
-    def _send_query(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+    def _send_query[T](self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         server = self._identify()
         inspector = self.observer.inspector
         if server is None:

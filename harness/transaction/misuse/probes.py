@@ -47,7 +47,7 @@ _DRY_RUN = """DO $do_{tag}$ DECLARE error text := ''; changed bigint := 0; BEGIN
     PERFORM set_config('harness.outcome', error || '/' || changed, true);
 END $do_{tag}$; SELECT current_setting('harness.outcome')"""
 _DIGEST = "SELECT coalesce(sum(hashtextextended(ROW(q.*)::text, 0)), 0)::text FROM ({}\n) q"
-_servers: "WeakKeyDictionary[Any, ServerIdentity]" = WeakKeyDictionary()
+_servers: WeakKeyDictionary[Any, ServerIdentity] = WeakKeyDictionary()
 
 
 class Locks(NamedTuple):
@@ -72,10 +72,10 @@ class ServerIdentity(NamedTuple):
     started: str
     cluster: int | None
 
-    def is_same(self, other: "ServerIdentity") -> bool:
+    def is_same(self, other: ServerIdentity) -> bool:
         return (self.database, self.started) == (other.database, other.started)
 
-    def follows(self, primary: "ServerIdentity") -> bool:
+    def follows(self, primary: ServerIdentity) -> bool:
         """Return whether this is the database `primary` or its physical standby."""
         same_cluster = None in (self.cluster, primary.cluster) or self.cluster == primary.cluster
         return self.is_same(primary) or (self.is_standby and same_cluster and self.database == primary.database)

@@ -18,7 +18,6 @@ from harness.transaction.emulation.lock_holders import AsyncLockHolders
 from harness.transaction.emulation.sessions import SessionsObserver
 from harness.transaction.guesses import SoftLimit
 from harness.transaction.sqlalchemy.sessions_adapter import SessionsTransaction
-from harness.transaction.transaction import T
 from harness.transaction.types import UnawaitedCall
 
 
@@ -28,7 +27,7 @@ class AsyncTransaction(SessionsTransaction):
     is_async = True
     _limit: SoftLimit
 
-    def run(self, body: Callable[[], T]) -> T:
+    def run[T](self, body: Callable[[], T]) -> T:
         self._writes: list[Callable[[], object]] = []
         self._statement_lock = asyncio.Lock()
         #: How many of the harness's own operations the handler is waiting for.
@@ -63,7 +62,7 @@ class AsyncTransaction(SessionsTransaction):
         finally:
             self._statement_lock.release()
 
-    def resolve(self, awaitable: Awaitable[T]) -> T:
+    def resolve[T](self, awaitable: Awaitable[T]) -> T:
         result: T = await_only(self._limit.apply_to(awaitable))
         return result
 

@@ -4,8 +4,6 @@ Celery treats any exception around a task as its failure, including one from a h
 only the committed outcome counts. The hooks also run when no handler could, or its process died.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

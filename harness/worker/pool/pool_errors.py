@@ -4,8 +4,6 @@ Only the prefork pool has an error callback. The thread pool keeps the exception
 would leave the message unacknowledged for as long as the worker runs.
 """
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import Callable

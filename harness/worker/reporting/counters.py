@@ -74,7 +74,7 @@ class Histogram:
         self.counts[bisect_left(BUCKETS, seconds)] += 1
         self.total += seconds
 
-    def merge(self, other: "Histogram") -> None:
+    def merge(self, other: Histogram) -> None:
         self.counts = [one + two for one, two in zip(self.counts, other.counts, strict=True)]
         self.total += other.total
         self.exemplars |= other.exemplars
@@ -96,7 +96,7 @@ class Counts:
             found = self.histograms[key] = Histogram()
         found.add(max(0.0, seconds))
 
-    def send(self, pipe: "Pipe") -> None:
+    def send(self, pipe: Pipe) -> None:
         """Write and forget the values, until the pipe is full."""
         for key in [*self.numbers, *self.histograms]:
             if not pipe.write(self._line(key)):
@@ -104,7 +104,7 @@ class Counts:
             self.numbers.pop(key, None)
             self.histograms.pop(key, None)
 
-    def read(self, pipe: "Pipe") -> None:
+    def read(self, pipe: Pipe) -> None:
         """Add the values that other processes have sent."""
         for key, value in pipe.read():
             if isinstance(value, list):

@@ -346,7 +346,7 @@ def _load_message(raw: bytes, queue: str) -> Message:
         body = base64.b64decode(envelope["body"]) if is_encoded else as_bytes(envelope["body"])
         content_type, encoding = (header_string(envelope.get(name)) for name in ("content-type", "content-encoding"))
         return Message(body, content_type, encoding, dict(envelope["headers"]), {}, queue)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         return Message(b"", None, None, {}, {}, queue)
 
 

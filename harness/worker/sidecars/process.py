@@ -1,7 +1,5 @@
 """Run a worker's sidecar processes: relay, receiver and watch. They exit with the worker."""
 
-from __future__ import annotations
-
 import _thread
 import ctypes
 import logging

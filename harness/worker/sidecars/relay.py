@@ -165,7 +165,7 @@ def _record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
         if fence is not None and fence.state in (FenceState.DONE, FenceState.DEAD):
             return False  # the row is the only record of callbacks that were not sent
         outcome = Executor(context, failure).run()
-    except (DatabaseUnavailable, Unrecorded):
+    except DatabaseUnavailable, Unrecorded:
         return False
     harness.report(build_event(row.arrival, outcome))
     return isinstance(outcome, Dead)

@@ -119,7 +119,7 @@ class AppSnapshot:
     def _import(self, name: str) -> Celery | None:
         try:
             app = find_app(name)
-        except (ImportError, AttributeError):  # only the worker has assigned the name
+        except ImportError, AttributeError:  # only the worker has assigned the name
             return None
         except (Exception, SystemExit) as error:  # the module does what only one process can, such as open a port
             log.warning(

@@ -35,7 +35,7 @@ class Descendants:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             latest = int(Path("/proc/loadavg").read_text().split()[-1])
             self._began = int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK")), latest
-        except (OSError, AttributeError):  # no children, or not Linux
+        except OSError, AttributeError:  # no children, or not Linux
             self._began = (0, 0)
 
     def end(self) -> None:
@@ -85,5 +85,5 @@ def _read(pid: int) -> _Process | None:
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         return None if fields[0] == b"Z" else _Process(int(fields[19]), pid, int(fields[1]), int(fields[3]))
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return None

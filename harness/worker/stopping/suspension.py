@@ -11,14 +11,14 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from harness.worker.spawning.inheritance import Descriptor
 from harness.worker.stopping.listener import MAX_MESSAGE, Listener, StopStep
 from harness.worker.stopping.reports import StopReport, log_surviving_statement, save_report
 
 #: Yields the seconds to wait before it is resumed.
-Delays: TypeAlias = Generator[float, None, None]
+type Delays = Generator[float]
 
 _POLL = 0.005
 #: Seconds for which to read a process's replies. The pipe of a dead one is always readable.

@@ -66,7 +66,7 @@ def _unpacked(body: bytes) -> list[bytes]:
     for decompress in (zlib.decompress, bz2.decompress, lzma.decompress):
         try:
             found.append(decompress(body))
-        except (ValueError, OSError, EOFError, zlib.error, lzma.LZMAError):
+        except ValueError, OSError, EOFError, zlib.error, lzma.LZMAError:
             continue
     return found
 
@@ -75,7 +75,7 @@ def _json(body: bytes) -> Any:
     for encoding in ("utf-8", "utf-16", "latin-1", "utf-7"):
         try:
             return json.loads(body.decode(encoding))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
     return None
 

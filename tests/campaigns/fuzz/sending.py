@@ -37,7 +37,7 @@ class Sender:
         message = amqp.Message(item.body, application_headers=headers, **properties)
         try:
             self.channel.basic_publish(message, exchange="", routing_key="jobs")
-        except (AMQPError, OSError):
+        except AMQPError, OSError:
             self.refused += 1
             self._open()
             return False

@@ -176,7 +176,7 @@ class Webhooks(Sender):
             answer = connection.getresponse()
             answer.read()
             return answer.status == 200
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             connection.close()
             return False
 

@@ -95,7 +95,7 @@ def _alike(found: Any, wanted: Any) -> bool:
     if isinstance(wanted, dict):
         return found.keys() == wanted.keys() and all(_alike(found[key], wanted[key]) for key in wanted)
     if isinstance(wanted, (list, tuple)):
-        return len(found) == len(wanted) and all(map(_alike, found, wanted))
+        return len(found) == len(wanted) and all(map(_alike, found, wanted, strict=False))
     if isinstance(wanted, float):
         return isinstance(found, (int, float)) and abs(found - wanted) <= SLACK
     return bool(found == wanted)

@@ -387,7 +387,7 @@ def _find_workers(app: Celery, job_id: str) -> dict[str, tuple[str, dict[str, An
     """Return Celery's state and request from each worker that holds the ID. Empty if the broker is unavailable."""
     try:
         answers = app.control.inspect(timeout=REPLY_TIMEOUT).query_task(job_id) or {}
-    except (OperationalError, OSError):
+    except OperationalError, OSError:
         return {}
     return {node: known[job_id] for node, known in answers.items() if job_id in (known or {})}
 

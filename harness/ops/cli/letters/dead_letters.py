@@ -77,7 +77,7 @@ class DeadLetterId(click.ParamType):  # type: ignore[type-arg]  # not generic in
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         try:
             number = int(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             number = -1
         if not 0 <= number < 2**63:
             self.fail(f"{value!r} is not a dead letter ID. {_advise_on_id(str(value), param)}", param, ctx)

@@ -3,8 +3,6 @@
 A request that repeats an `Idempotency-Key` receives the first response and is not executed again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -13,7 +11,7 @@ from dataclasses import asdict, dataclass, fields
 from datetime import UTC, datetime
 from functools import partial
 from io import BytesIO
-from typing import IO, Annotated, Any, Literal, TypeVar
+from typing import IO, Annotated, Any, Literal
 
 from fastapi import APIRouter, Depends, Header, Path, Query, Request, Response
 from fastapi.dependencies.models import Dependant
@@ -291,10 +289,7 @@ def show_job(job_id: Annotated[Text, Path(description="The job ID.")], admin: Cu
 After = Annotated[Text | None, Query(description="Cursor for the next page, from the `Link` header.")]
 
 
-T = TypeVar("T")
-
-
-def _page(
+def _page[T](
     request: Request, response: Response, rows: list[T], limit: int, cursor: Callable[[T], PageCursor]
 ) -> list[T]:
     """Return the first `limit` rows, and set a `Link` header if there are more."""
@@ -412,7 +407,7 @@ class IdempotentCall:
 
         try:
             result = call(then=keep)
-        except (Refused, IntegrityError):  # a concurrent duplicate may have committed first
+        except Refused, IntegrityError:  # a concurrent duplicate may have committed first
             if (kept := self._kept()) is not None:
                 return kept
             raise

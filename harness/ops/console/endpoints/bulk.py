@@ -1,7 +1,5 @@
 """API routes to start, inspect and stop bulk operations."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import partial

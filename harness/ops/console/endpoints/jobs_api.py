@@ -1,7 +1,5 @@
 """API routes for waiting and running jobs, workers, pauses, the beat schedule, limits, runs and trends."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """Lay out the charts of a trend. `chart.html` draws them as SVG, in a plot of 100 by 100 units."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The edit form: convert a dead letter's arguments to text fields and back, and list the differences."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

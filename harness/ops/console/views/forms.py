@@ -1,7 +1,5 @@
 """Handle the pages' forms. Each handler parses its fields and calls `Admin`, which authorises and audits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -248,7 +246,7 @@ def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest,
 def _rendered_at(form: Form) -> datetime:
     try:
         return datetime.fromisoformat(form.get("at", "")).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise Refused("The form has no timestamp. Reload the page.") from None
 
 

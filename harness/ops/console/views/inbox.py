@@ -1,7 +1,5 @@
 """The inbox page: blocked ordering keys, pauses and the number of jobs in each state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from markupsafe import Markup

@@ -1,7 +1,5 @@
 """The tasks page: unfinished tasks and jobs by state, with their filters, selections and per-task figures."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

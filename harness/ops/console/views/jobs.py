@@ -1,7 +1,5 @@
 """The page of an ID, whatever the state of its task, and the search."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The list and detail pages for causes and dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The limits page and its forms."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from harness.core.errors import Refused, UsageError

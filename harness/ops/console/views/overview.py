@@ -1,7 +1,5 @@
 """The overview page, and the process list that it shares with the system page."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta

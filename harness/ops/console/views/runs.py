@@ -1,7 +1,5 @@
 """The list of recorded runs, with its search."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

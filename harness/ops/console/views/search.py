@@ -1,7 +1,5 @@
 """The search for IDs and arguments, and the page that says that it has found nothing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any
 

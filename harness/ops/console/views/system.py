@@ -1,7 +1,5 @@
 """The system and audit pages."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Lay out a workflow as a tree on a common time axis, and say where it waits."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The trends page of the service, a queue or a task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from harness.ops.console.view import Rendering, View

@@ -1,7 +1,5 @@
 """Describe what a job waits for."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from harness.core.durations import format_duration

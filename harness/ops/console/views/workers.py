@@ -1,7 +1,5 @@
 """The workers and schedule pages."""
 
-from __future__ import annotations
-
 from harness.core.task_names import ALERT, SEAL
 from harness.core.text import pluralize
 from harness.ops.console.view import Rendering, View
