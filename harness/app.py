@@ -23,6 +23,21 @@ from harness.core.errors import UsageError
 from harness.jobs.activation import activate
 from harness.jobs.bases import combine
 from harness.worker import install as worker
+lazy from harness.arguments.attached import upload
+lazy from harness.features.limits.step import collect_limits
+lazy from harness.features.once.api import get_once_databases, once
+lazy from harness.features.once.databases import OnceDatabases
+lazy from harness.features.once.queries import OnceFences
+lazy from harness.features.once.table import create_tables
+lazy from harness.features.sources.source import QueueOptions, declare_source, receive
+lazy from harness.features.sources.webhooks import Webhooks
+lazy from harness.jobs.handlers import check_function, reject_duplicate_name
+lazy from harness.jobs.send.enqueue import enqueue, enqueue_many, get_default_session
+lazy from harness.jobs.send.sending import current_sink, redirect, redirect_to_session
+lazy from harness.jobs.task import JobTask
+lazy from harness.options import OPTIONS
+lazy from harness.schema.migrations import upgrade
+lazy from harness.wiring import build_worker_extensions
 
 if TYPE_CHECKING:
     from kombu import Exchange, Queue
@@ -34,7 +49,6 @@ if TYPE_CHECKING:
     from harness.features.limits.values import Limit
     from harness.features.sources.incoming import Incoming, Received
     from harness.features.sources.subscription import Origin, Reader, Source
-    from harness.features.sources.webhooks import Webhooks
     from harness.features.unique.values import Unique
     from harness.jobs.options.option import Option
     from harness.jobs.typed import (
@@ -123,42 +137,28 @@ class Harness(Controls):
     def _find_sink(self) -> Sink | None:
         if "harness.jobs.send.sending" not in sys.modules:  # so neither a job nor a `sending()` block is running
             return None
-        from harness.jobs.send.sending import current_sink
-
         return current_sink(self)
 
     def define_builtin_jobs(self) -> None:
-        from harness.jobs.task import JobTask
-
         builtins.define_map_jobs(self.app, JobTask)
 
     @classmethod
     def get_job_options(cls) -> tuple[Option, ...]:
-        from harness.options import OPTIONS
-
         return OPTIONS
 
     @property
     def job_rows(self) -> tuple[Callable[[Tables], FeatureRows], ...]:
-        from harness.features.once.queries import OnceFences
-
         if not self.settings.once_databases:
             return (OnceFences,)
-        from harness.features.once.databases import OnceDatabases
-
         # These come first. One of them may be the harness's own, and would wait for the copies made there.
         return (lambda tables: OnceDatabases(self.settings.once_databases, tables), OnceFences)
 
     @cached_property
     def worker_extensions(self) -> WorkerExtensions:
-        from harness.wiring import build_worker_extensions
-
         return build_worker_extensions(self)
 
     def limits(self) -> dict[str, Limit]:
         """Return the limits of the app's jobs by name."""
-        from harness.features.limits.step import collect_limits
-
         return collect_limits(self.jobs().values())
 
     # Any other keyword is one of Celery's options or an attribute of the application's, so it cannot be checked.
@@ -253,9 +253,6 @@ class Harness(Controls):
             ConfigError: The options contradict each other, such as external effects without a time limit.
             UsageError: The handler is not a function, or an option is misspelt or has the wrong type.
         """
-        from harness.jobs.handlers import check_function, reject_duplicate_name
-        from harness.jobs.task import JobTask
-
         base = options.pop("base", JobTask)
         if not (isinstance(base, type) and issubclass(base, Task)):
             raise UsageError(f"base must be a subclass of celery.Task, got {base!r}.")
@@ -392,8 +389,6 @@ class Harness(Controls):
             ConflictingJob: `job_id` was already used with different arguments.
             UsageError: The session, the job or an option is invalid.
         """
-        from harness.jobs.send.enqueue import enqueue
-
         self.require_enabled()
         return enqueue(self, *args, **kwargs)
 
@@ -418,8 +413,6 @@ class Harness(Controls):
             InvalidPayload, UsageError: As for `enqueue`. Nothing was written.
             ConflictingJob: Roll back, because other jobs may have been written.
         """
-        from harness.jobs.send.enqueue import enqueue_many
-
         self.require_enabled()
         return enqueue_many(self, session, calls)
 
@@ -438,9 +431,6 @@ class Harness(Controls):
         Raises:
             UsageError: The session is missing or cannot be used.
         """
-        from harness.jobs.send.enqueue import get_default_session
-        from harness.jobs.send.sending import redirect_to_session
-
         self.require_enabled()
         session = get_default_session(self, "sending(session)") if session is None else session
         with redirect_to_session(self, session):
@@ -449,8 +439,6 @@ class Harness(Controls):
     @contextmanager
     def send_immediately(self) -> Iterator[None]:
         """Publish straight to the broker inside the block, even if the surrounding transaction later rolls back."""
-        from harness.jobs.send.sending import redirect
-
         with redirect(self, None):
             yield
 
@@ -483,8 +471,6 @@ class Harness(Controls):
         Raises:
             UsageError: No transaction is open, no task is running, or this attempt has used `name` already.
         """
-        from harness.features.once.api import once
-
         self.require_enabled()
         return once(self, session, name, job_id)
 
@@ -510,8 +496,6 @@ class Harness(Controls):
         Raises:
             UsageError: `job` is not a job of this app, or the message is invalid.
         """
-        from harness.features.sources.source import receive
-
         return receive(self, session, job, message)
 
     def source(
@@ -550,8 +534,6 @@ class Harness(Controls):
         Raises:
             UsageError: The name or queue is already in use, or `read` does not match the handler's parameters.
         """
-        from harness.features.sources.source import QueueOptions, declare_source
-
         options = QueueOptions(queue, exchange, exchange_type, routing_keys, queue_arguments, declare, url)
         return declare_source(self, name, origin, job, read, options)
 
@@ -564,8 +546,6 @@ class Harness(Controls):
         Returns:
             The app to mount, as in `fastapi.mount("/hooks", harness.webhooks())`.
         """
-        from harness.features.sources.webhooks import Webhooks
-
         return Webhooks(self, names)
 
     def attach(self, content: Any, *, keep: bool = False) -> Attached[Any]:
@@ -582,8 +562,6 @@ class Harness(Controls):
             ConfigError: No store is configured.
             ContentNotStored: The upload failed.
         """
-        from harness.arguments.attached import upload
-
         return upload(content, self.attachments, keep=keep)
 
     def migrate(self) -> None:
@@ -593,9 +571,5 @@ class Harness(Controls):
             MigrationBlocked: Another session held a lock for too long. Earlier migrations remain applied.
             TablesUnusable: One of `harness_once_databases` could not be migrated. The others were.
         """
-        from harness.features.once.api import get_once_databases
-        from harness.features.once.table import create_tables
-        from harness.schema.migrations import upgrade
-
         upgrade(self.database, self.settings.schema_name)
         create_tables(get_once_databases(self))

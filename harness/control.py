@@ -11,11 +11,16 @@ from harness.arguments.message import job_key
 from harness.core.errors import UsageError
 from harness.core.job_ids import JobId
 from harness.runtime import Runtime
+lazy from harness.ops.jobs.cancel import cancel_job
+lazy from harness.ops.jobs.status import build_ambiguity_error, find_statuses
+lazy from harness.ops.jobs.terminate import terminate_for_application
+lazy from harness.ops.letters.client import DeadLetterClient
+lazy from harness.ops.request import read_job_id, read_task, read_tenant, read_text
+lazy from harness.schema.tables import ALL_TENANTS, Tenants
+lazy from harness.transaction.transaction import suspended
 
 if TYPE_CHECKING:
-    from harness.ops.letters.client import DeadLetterClient
     from harness.outcomes.status import Cancellation, JobStatus
-    from harness.schema.tables import Tenants
 
 Tenant = str | int | UUID | None
 
@@ -54,10 +59,6 @@ class Controls(Runtime):
         Raises:
             UsageError: As for `status`.
         """
-        from harness.ops.jobs.status import build_ambiguity_error, find_statuses
-        from harness.ops.request import read_job_id, read_task
-        from harness.transaction.transaction import suspended
-
         if isinstance(job_ids, str | bytes):
             raise UsageError("status_many() takes a list of job IDs. For one ID, call status().")
         keys = {job_id: job_key(job_id, b"") for job_id in map(read_job_id, job_ids)}
@@ -100,11 +101,6 @@ class Controls(Runtime):
             UsageError: As for `status`.
             HarnessError: With `terminate`: the job's pool cannot terminate it, or its worker did not answer.
         """
-        from harness.ops.jobs.cancel import cancel_job
-        from harness.ops.jobs.terminate import terminate_for_application
-        from harness.ops.request import read_job_id, read_task, read_text
-        from harness.transaction.transaction import suspended
-
         actor, reason = read_text(actor, "actor"), read_text(reason, "reason")
         cancel = terminate_for_application if terminate else cancel_job
         with suspended():
@@ -125,9 +121,6 @@ class Controls(Runtime):
         Raises:
             UsageError: An argument is None or empty. A user without a tenant therefore never sees everything.
         """
-        from harness.ops.letters.client import DeadLetterClient
-        from harness.ops.request import read_tenant, read_text
-
         return DeadLetterClient(self, read_text(actor, "actor"), None if tenant is ... else read_tenant(tenant))
 
     async def astatus(self, job_id: JobId, *, tenant: Tenant = None, task: Any = None) -> JobStatus | None:
@@ -163,9 +156,6 @@ async def _in_thread[**P, T](function: Callable[P, T], /, *args: P.args, **kwarg
 
 
 def _get_scope(tenant: object) -> Tenants:
-    from harness.ops.request import read_tenant
-    from harness.schema.tables import ALL_TENANTS, Tenants
-
     if tenant is None:
         return ALL_TENANTS
     return Tenants(frozenset([read_tenant(tenant, may_be_empty=True)]), unowned=False)

@@ -4,7 +4,7 @@ import logging
 import threading
 from collections.abc import Mapping
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery import Celery, Task, signals, states
 from celery.result import EagerResult
@@ -15,10 +15,8 @@ from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
 from harness.maintenance.schedule import INTERVALS, add_to_schedule, read_interval
 from harness.outcomes.totals import BEAT_ENTRY
 from harness.runtime import Runtime, has_harness
-
-if TYPE_CHECKING:
-    from harness.ops.beat import BeatReporter
-    from harness.ops.periodic.tasks import MaintenanceTasks
+lazy from harness.ops.beat import BeatReporter
+lazy from harness.ops.periodic.tasks import MaintenanceTasks
 
 log = logging.getLogger("harness")
 
@@ -56,8 +54,6 @@ def install_tasks(harness: Runtime) -> None:
 
     @cache
     def load() -> MaintenanceTasks:
-        from harness.ops.periodic.tasks import MaintenanceTasks
-
         return MaintenanceTasks(harness)
 
     @app.task(name=PRUNE, ignore_result=True, **options)
@@ -108,8 +104,6 @@ def install_tasks(harness: Runtime) -> None:
 def _beat_starts(sender: Any, **_: Any) -> None:
     if not has_harness(sender.app) or Runtime.of(sender.app).disabled_reason:
         return
-    from harness.ops.beat import BeatReporter
-
     reporter = BeatReporter(Runtime.of(sender.app))
     for task in sender.app.tasks.values():
         if isinstance(task, PeriodicTask):

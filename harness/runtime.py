@@ -21,26 +21,36 @@ from harness.core.conf import read_enabled
 from harness.core.errors import ConfigError, UsageError
 from harness.core.loggers import keep_enabled
 from harness.outcomes.outcome import Events, JobEvent
+lazy from harness.arguments.digest import ArgumentForms
+lazy from harness.attachments import Attachments
+lazy from harness.brokers import compression
+lazy from harness.brokers.messages import decode_arguments, serves_highest_first
+lazy from harness.db.pooling.shared_connection import SharedConnection
+lazy from harness.db.timeouts.silence import choose_patience
+lazy from harness.delivery.context import Context
+lazy from harness.delivery.renewal import Renewer
+lazy from harness.observe import reports as observe
+lazy from harness.observe.reports import report
+lazy from harness.schema.capabilities import check_schema
+lazy from harness.settings import DAY, read_settings
+lazy from harness.store.dead_letter_search import Argument
+lazy from harness.store.dead_letters import Destination
+lazy from harness.store.django_tests import isolate
+lazy from harness.store.store import Store
+lazy from harness.transaction.adapters import Adapters
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from harness.arguments.validation import Signature
-    from harness.attachments import Attachments
     from harness.core.errors import HarnessError
     from harness.db.database import Database
-    from harness.db.pooling.shared_connection import SharedConnection
-    from harness.delivery.context import Context
     from harness.delivery.job import Job
-    from harness.delivery.renewal import Renewer
     from harness.delivery.types import Delivery, JobSpec
     from harness.failures.failure import Failure
     from harness.schema.tables import Tables
     from harness.settings import Settings
-    from harness.store.dead_letter_search import Argument
-    from harness.store.dead_letters import Destination
-    from harness.store.store import FeatureRows, Store
-    from harness.transaction.adapters import Adapters
+    from harness.store.store import FeatureRows
 
     class JobBase(Task):
         """A `JobTask`, for the modules that cannot import that class. At run time this is `Task`."""
@@ -147,10 +157,6 @@ class Runtime:
     @cached_property
     def settings(self) -> Settings:
         """The validated settings. Raises ConfigError if any is invalid."""
-        from harness.brokers import compression
-        from harness.observe import reports as observe
-        from harness.settings import read_settings
-
         settings = read_settings(self.app, self.overrides, enabled=not self.disabled_reason)
         compression.max_decoded_bytes = settings.max_decoded_bytes
         observe.subscribe_all(self.events, sentry=settings.sentry)
@@ -159,10 +165,6 @@ class Runtime:
     @cached_property
     def database(self) -> Database:
         """The harness's own connection pool. A forked process opens new connections."""
-        from harness.db.timeouts.silence import choose_patience
-        from harness.schema.capabilities import check_schema
-        from harness.store.django_tests import isolate
-
         self.require_enabled()
         settings = self.settings
         database = self.adapters.create_database(settings.pool_size, settings.schema_name)
@@ -175,14 +177,10 @@ class Runtime:
     @cached_property
     def shared(self) -> SharedConnection:
         """The connection that the threads of a worker's main process share."""
-        from harness.db.pooling.shared_connection import SharedConnection
-
         return SharedConnection(self.database)
 
     @cached_property
     def adapters(self) -> Adapters:
-        from harness.transaction.adapters import Adapters
-
         settings = self.settings
         return Adapters(settings.database_url, settings.django_alias, settings.sessions)
 
@@ -210,23 +208,15 @@ class Runtime:
 
     @cached_property
     def _context_class(self) -> type[Context]:
-        from harness.delivery.context import Context
-
         return Context
 
     @cached_property
     def highest_first(self) -> bool:
         """Whether a higher priority is the more urgent one on this app's broker."""
-        from harness.brokers.messages import serves_highest_first
-
         return serves_highest_first(self.app.conf)
 
     @cached_property
     def store(self) -> Store:
-        from harness.arguments.digest import ArgumentForms
-        from harness.brokers.messages import decode_arguments
-        from harness.store.store import Store
-
         self.require_enabled()
         forms = ArgumentForms(self._signature, partial(decode_arguments, self.app))
         store = Store.of(self.settings.schema_name).with_forms(forms, self._remember)
@@ -236,15 +226,11 @@ class Runtime:
     @cached_property
     def renewer(self) -> Renewer:
         """Renews the leases of the jobs that this worker is running."""
-        from harness.delivery.renewal import Renewer
-
         return Renewer(self.shared, self.store.holders, self.settings.run_lease)
 
     @cached_property
     def attachments(self) -> Attachments:
         """The store for this service's `Attached` arguments."""
-        from harness.attachments import Attachments
-
         settings = self.settings
         return Attachments(settings.service, settings.attach_store, settings.attach_above, settings.attach_read)
 
@@ -255,8 +241,6 @@ class Runtime:
 
     def fence_retention(self, task: str, remember: float | None) -> float:
         """Return a job's `remember`, raised to cover its sources' resend windows. 0 means `harness_processed_ttl`."""
-        from harness.settings import DAY
-
         origins = [source.origin for source in self.sources.values() if source.origin and source.job.name == task]
         needed: float = max((origin.resend_window for origin in origins), default=0.0) + DAY
         return needed if needed > (remember or self.settings.processed_ttl) else remember or 0.0
@@ -296,8 +280,6 @@ class Runtime:
 
     def destination(self, task: str | None, queue: str | None, *, current_limits: bool = False) -> Destination:
         """Return the target of a redirected replay. Raises UsageError if `task` is not a job."""
-        from harness.store.dead_letters import Destination
-
         if task is None:
             return Destination(queue=queue, current_limits=current_limits)
         if (spec := self.jobs().get(task)) is None:
@@ -309,8 +291,6 @@ class Runtime:
 
         `text` is its value, as JSON or a plain string.
         """
-        from harness.store.dead_letter_search import Argument
-
         try:
             value = json.loads(text, parse_constant=str)
         except ValueError, RecursionError:
@@ -330,8 +310,6 @@ class Runtime:
 
     @cached_property
     def _report(self) -> Callable[[Database, Store, Events, JobEvent], None]:
-        from harness.observe.reports import report
-
         return report
 
     def forked(self) -> None:

@@ -40,6 +40,7 @@ from harness.worker.pool.inherited_locks import InheritedLocksStep
 from harness.worker.reporting.activity import ACTIVITY
 from harness.worker.reporting.runs import FinishedRun, RunListener
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay, run_relay_thread
+lazy from harness.transport.pump import Pump
 
 #: These bootsteps start in order before the pool, and stop in reverse order after it.
 OUTER_STEPS = (TrackingStep, ProcessStep, HistoryStep, MetricsStep, RelayStep, PausesStep, ActivityStep)
@@ -95,8 +96,6 @@ def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
 def _is_feed_stalled(harness: Runtime) -> bool:
     if not is_postgresql(harness.app.conf):
         return False
-    from harness.transport.pump import Pump
-
     pump = Pump.of_worker(harness)
     return pump is not None and pump.describe_stall(0.0) is not None
 

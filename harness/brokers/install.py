@@ -8,6 +8,7 @@ from celery import Celery
 from kombu.utils.imports import symbol_by_name
 
 from harness.brokers import literals  # noqa: F401  # any process may decode a message or result that has its marker
+lazy from harness.brokers.sending import amqp_class
 
 
 def install(app: Celery, find_sink: Callable[[], object], tracks_tasks: Callable[[], bool] = lambda: False) -> None:
@@ -31,6 +32,4 @@ def _create_amqp(base: str | type, app: Celery) -> Any:
 
 
 def _extend(base: type) -> Any:
-    from harness.brokers.sending import amqp_class
-
     return amqp_class(base)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery import Celery
 from celery.utils.time import maybe_iso8601
@@ -23,10 +23,8 @@ from harness.core.durations import clamp_time
 from harness.core.ids import uuid7_time
 from harness.core.job_ids import CONVERTED_ID, normalize_id
 from harness.core.text import bounded
-
-if TYPE_CHECKING:
-    from harness.delivery.types import Delivery
-    from harness.store.inbox import Arrival
+lazy from harness.delivery.types import Delivery
+lazy from harness.store.inbox import Arrival
 
 # Headers of a job's message.
 CORRELATION = "harness_correlation_id"
@@ -162,9 +160,6 @@ def _without_marks(headers: dict[Any, Any]) -> dict[Any, Any]:
 @cache
 def _import_delivery_classes() -> tuple[type[Arrival], type[Delivery]]:
     """Import these on first use, because they load SQLAlchemy. Repeating an import would slow down every job."""
-    from harness.delivery.types import Delivery
-    from harness.store.inbox import Arrival
-
     return Arrival, Delivery
 
 

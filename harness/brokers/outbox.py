@@ -11,6 +11,7 @@ from harness.arguments.message import Message
 from harness.brokers.capture import Captured
 from harness.brokers.messages import decode_payload, parse_timestamp
 from harness.brokers.properties import ROUTE, without_foreign_user
+lazy from harness.brokers.sending import publish  # late, because importing it creates Celery's loggers
 
 #: The task name stored for a message that is not a task: a monitoring event, or one that kombu sent to `harness://`.
 EVENT = "(event)"
@@ -72,8 +73,6 @@ def is_application_message(task: str, message: Message) -> bool:
 
 def publish_stored(app: Celery, producer: Producer, message: Message) -> None:
     """Publish a message that `with_route` returned. Raises NoRoute or the transport's error."""
-    from harness.brokers.sending import publish  # late, because importing it creates Celery's loggers
-
     options = without_foreign_user(dict(message.properties), producer.channel)
     route = options.pop(ROUTE)
     options.pop("application_headers", None)  # a message that came from RabbitMQ has its headers here too

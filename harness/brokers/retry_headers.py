@@ -7,6 +7,7 @@ from celery.utils.saferepr import saferepr
 
 from harness.arguments.message import jsonable
 from harness.brokers.messages import TENANT
+lazy from harness.arguments.redaction import mask_by_repr  # loads pydantic, which most retries do not need
 
 
 def restore_headers(app: Celery, message: Any) -> None:
@@ -41,7 +42,5 @@ def _hides(app: Celery, header: str, shown: object, arguments: Any) -> bool:
     levels = app.conf.get("task_repr_maxlevels", 3)
     if shown == saferepr(arguments, max_length, levels):
         return False
-    from harness.arguments.redaction import mask_by_repr  # loads pydantic, which most retries do not need
-
     view = jsonable(arguments)
     return bool(mask_by_repr(view, shown, max_length, levels=levels) != view)

@@ -11,6 +11,8 @@ from typing import Any
 
 from celery.canvas import maybe_signature
 
+lazy from harness.canvas.chords import refuse_if_cancelled
+
 _BACKEND = "django_celery_results.backends.database"
 
 
@@ -26,8 +28,6 @@ def _patch(cls: Any) -> None:
 
     @wraps(original)
     def on_chord_part_return(backend: Any, request: Any, *args: Any, **kwargs: Any) -> None:
-        from harness.canvas.chords import refuse_if_cancelled
-
         if request.group and _count(backend.app, request.group):
             request.chord = maybe_signature(request.chord, app=backend.app)
             refuse_if_cancelled(backend, request.group, request.chord)

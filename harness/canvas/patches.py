@@ -26,6 +26,9 @@ from harness.canvas.later_steps import GeneratedId, copy_canvas, has_later_steps
 from harness.core.forks import PerProcess
 from harness.core.ids import ordered_id
 from harness.core.job_ids import normalize_id, normalize_task_id, reject_enqueue_options
+lazy from harness.arguments.hints import read_signature  # it loads pydantic, as only a job's producer does
+lazy from harness.brokers.group_batch import batch, may_batch  # only for this transport
+lazy from harness.canvas.chord_marks import with_marks_from_plain_task  # only a worker needs it
 
 Method = Callable[..., Any]
 
@@ -117,8 +120,6 @@ def _prepare_steps(prepare: Method, chain: Any, /, *args: Any, **kwargs: Any) ->
     app = _find_app(chain) or current_app
     if not has_later_steps_to_name(app, list(chain.tasks)):
         return prepare(chain, *args, **kwargs)
-    from harness.arguments.hints import read_signature  # it loads pydantic, as only a job's producer does
-
     call = read_signature(prepare).bind(chain, *args, **kwargs)
     if call.arguments.get("clone", True):  # otherwise the chain is being frozen, and keeps its IDs
         call.arguments["tasks"] = copy_canvas(app, call.arguments["tasks"])
@@ -166,8 +167,6 @@ def _apply_in_batches(
     app = app or group.app
     if not is_postgresql(app.conf):
         return apply(group, tasks, producer, app, *args, **kwargs)
-    from harness.brokers.group_batch import batch, may_batch  # only for this transport
-
     with app.producer_or_acquire(producer) as acquired, batch(acquired) if may_batch(app, acquired) else nullcontext():
         return iter([*apply(group, tasks, acquired, app, *args, **kwargs)])
 
@@ -210,8 +209,6 @@ def _send(send: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any:
     if kwargs.get("task_id") == 0 and _ends_with_job(signature):  # Celery takes 0 for a missing ID
         kwargs["task_id"] = normalize_id(kwargs["task_id"])
     if args and current_task:
-        from harness.canvas.chord_marks import with_marks_from_plain_task  # only a worker needs it
-
         args = (with_marks_from_plain_task(current_task, signature, args[0]), *args[1:])
     for options in list(_options_with_generated_id(signature)):
         if getattr(options.get("task_id"), "sent", False):  # one signature can appear several times

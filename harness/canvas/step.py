@@ -20,6 +20,7 @@ from harness.core.job_ids import normalize_id
 from harness.delivery.types import Delivery
 from harness.runtime import Runtime
 from harness.transaction.types import ReturnedObjects
+lazy from harness.canvas.pickled_rows import expire_if_pickled
 
 log = logging.getLogger("harness")
 
@@ -43,8 +44,6 @@ class FinishedJob:
         """Return the context in which to serialize the result for `callback`, or for `backend` on its way there."""
         if not self.loaded:
             return nullcontext()
-        from harness.canvas.pickled_rows import expire_if_pickled
-
         return expire_if_pickled(self.harness.app, self.loaded, callback, backend)
 
     def send(

@@ -17,6 +17,7 @@ from harness.failures.failure import Failure, Kind
 from harness.failures.failure_records import PartialFailure
 from harness.outcomes.outcome import Deferred
 from harness.store.fence import FenceRow, FenceState
+lazy from harness.store.running.suspects import Suspects
 
 #: The delivery from which a job is a suspect. Any restart can cause a second one, and must slow nothing.
 SUSPECT_FROM = 3
@@ -63,8 +64,6 @@ def is_suspect(context: Context, deliveries: int) -> bool:
 
 def _admit_suspect(context: Context, session: Session, deliveries: int) -> bool:
     """Return whether a suspect may start. A last delivery waits for any suspect, and the others only for a last one."""
-    from harness.store.running.suspects import Suspects
-
     suspects = context.store.get(Suspects)
     key = context.delivery.key
     service = context.delivery.arrival.service
@@ -77,8 +76,6 @@ def _admit_suspect(context: Context, session: Session, deliveries: int) -> bool:
 
 def _defer_suspect(context: Context, session: Session, generation: int) -> Deferred:
     """Return a suspect to the relay. Another of its messages may have been admitted, and must not start unnoticed."""
-    from harness.store.running.suspects import Suspects
-
     delay = context.timeouts.busy_delay
     context.store.inbox.put_back(session, context.delivery.key, generation, delay=delay)
     context.store.get(Suspects).supersede(session, context.delivery.key)

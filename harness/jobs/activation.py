@@ -13,6 +13,7 @@ from harness.canvas import correlation, patches
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.failures.frames import note_job_file
 from harness.runtime import Runtime, has_harness, is_job
+lazy from harness.jobs import beat
 
 if TYPE_CHECKING:
     from celery import Task
@@ -63,7 +64,5 @@ def _create_harness(instance: Any = None, **_: Any) -> None:
 
 
 def _install_beat_ids(sender: Any = None, **_: Any) -> None:
-    from harness.jobs import beat
-
     if has_jobs(sender.app) or has_harness(sender.app):
         beat.install_ids(sender.app, sender.scheduler)

@@ -27,6 +27,7 @@ from harness.store.dead_letters import DeadLetter
 from harness.store.fence import Key
 from harness.store.inbox import Arrival
 from harness.store.store import Store
+lazy from harness.observe.sentry_event import capture_dead_letter
 
 log = logging.getLogger("harness")
 event_log = logging.getLogger("harness.events")
@@ -291,8 +292,6 @@ def send_to_sentry(event: Event) -> None:
     """
     if not isinstance(event, JobDead) or event.reason == Reason.revoked or (client := get_sentry_client()) is None:
         return
-    from harness.observe.sentry_event import capture_dead_letter
-
     _hide_log_from_sentry(event)
     if is_tracked(event.consumer) and event.error_type not in ("WorkerVanished", "Cancelled"):
         return  # Celery has handled this failure, so Sentry's own integrations have seen it

@@ -14,6 +14,7 @@ from harness.runtime import Runtime
 from harness.store.monitoring.activity import MAX_LISTED, Activity
 from harness.store.monitoring.heartbeats import BEAT, BEAT_ITSELF, EVERY, WATCH
 from harness.store.state import ALIVE
+lazy from harness.ops.alerts.stand_in import start_stand_in  # loads most operations
 
 log = logging.getLogger("harness")
 
@@ -45,8 +46,6 @@ class BeatReporter:
         routines = (Routine("heartbeat", EVERY, self._report), *list_reaping_routines(self.harness))
         start_routines(self.harness, stop, routines, BEAT)
         if settings.alerts:
-            from harness.ops.alerts.stand_in import start_stand_in  # loads most operations
-
             start_stand_in(self.harness, stop, BEAT)
 
     def record_progress(self) -> None:

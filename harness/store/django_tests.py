@@ -13,6 +13,7 @@ from sqlalchemy.exc import DisconnectionError
 
 from harness.core.errors import ConfigError
 from harness.db.database import Database
+lazy from harness.schema.migrations import upgrade
 
 #: Host and port of the temporary servers that the pytest plugin has started.
 TEMPORARY_SERVERS: set[tuple[str | None, int | None]] = set()
@@ -88,8 +89,6 @@ def resolve_test_url(url: URL, alias: str, schema: str) -> URL:
     if role := connection.settings_dict["OPTIONS"].get("assume_role"):
         test_url = test_url.update_query_dict({"options": f"-c role={role}"})
     if (test_url, schema) not in _migrated:
-        from harness.schema.migrations import upgrade
-
         upgrade(test_url.render_as_string(hide_password=False), schema)
         _migrated.add((test_url, schema))
     return test_url

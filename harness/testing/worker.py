@@ -33,6 +33,10 @@ from harness.testing.failpoints import FailPoint, Fault
 from harness.testing.rehearsal.report import Rehearsal
 from harness.testing.sent import Sent
 from harness.worker.spawning.inheritance import BEFORE_IMPORT
+lazy from harness.testing.rehearsal.install import install
+lazy from harness.testing.rehearsal.rehearse import Rehearser, Script
+lazy from harness.testing.rehearsal.sending import reject_test_transaction
+lazy from harness.testing.rehearsal.stage import open_stage
 
 Until = Literal["ended", "done", "dead", "deferred"]
 _numbers = itertools.count(1)
@@ -326,10 +330,6 @@ class Worker:
             WorkerFailed: The worker was never started, or has exited.
         """
         __tracebackhide__ = True
-        from harness.testing.rehearsal.rehearse import Rehearser, Script
-        from harness.testing.rehearsal.sending import reject_test_transaction
-        from harness.testing.rehearsal.stage import open_stage
-
         script = Script.build(prepare, observe, accept, only, max_faults, overlap)
         reject_test_transaction()
         folder = self._start_rehearsing()
@@ -413,8 +413,6 @@ def main() -> Any:
 def _prepare_process(config: dict[str, Any]) -> None:
     longest_wait = config["longest_wait"]
     if config["rehearsal"]:
-        from harness.testing.rehearsal.install import install
-
         longest_wait = _LONGEST_WAIT if longest_wait is None else longest_wait
         install(Path(config["rehearsal"]), longest_wait)
     if longest_wait is not None:

@@ -12,6 +12,10 @@ from harness.brokers.messages import is_redis
 from harness.core.conf import override_setting, project_keys
 from harness.core.errors import ConfigError
 from harness.runtime import Runtime, has_harness
+lazy from harness.worker.bootsteps import prepare_pool_process
+lazy from harness.worker.disabled import disable_if_unusable
+lazy from harness.worker.sidecars.process import end_with_worker
+lazy from harness.worker.spawning.inheritance import is_spawning
 
 CONSUMER = "harness.worker.consumer:Consumer"
 STEP = "harness.wiring:HarnessStep"
@@ -60,9 +64,6 @@ def _choose_steps_last(**_: Any) -> None:
 
 def _choose_steps(sender: Any, **_: Any) -> None:
     """Leave out the harness's bootsteps and consumer if it is off."""
-    from harness.worker.disabled import disable_if_unusable
-    from harness.worker.spawning.inheritance import is_spawning
-
     if not has_harness(sender.app):
         return
     harness = Runtime.of(sender.app)
@@ -97,13 +98,9 @@ def _import_steps() -> None:
 
 
 def _pool_process_starts(**_: Any) -> None:
-    from harness.worker.bootsteps import prepare_pool_process
-
     prepare_pool_process()
 
 
 def _beat_starts_in_worker(**_: Any) -> None:
     """Stop embedded beat when the worker dies, so that it does not run alongside its replacement."""
-    from harness.worker.sidecars.process import end_with_worker
-
     end_with_worker()

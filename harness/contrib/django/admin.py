@@ -9,7 +9,7 @@ import json
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial, wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
@@ -23,10 +23,17 @@ from harness.contrib.django.models import DeadLetter
 from harness.contrib.django.project import get_harness
 from harness.core.errors import ConfigError, HarnessError, Refused
 from harness.runtime import Runtime
-
-if TYPE_CHECKING:
-    from harness.ops.access.identity import Identity
-    from harness.ops.admin import Admin
+lazy from harness.contrib.django.forms import ActionForm, BulkForm, FilterForm
+lazy from harness.db.errors import DatabaseUnavailable
+lazy from harness.ops.access.identity import HIGHEST, Identity, Permission
+lazy from harness.ops.access.masking import import_task_modules
+lazy from harness.ops.admin import Admin
+lazy from harness.ops.errors import Forbidden, NotFound, QueryTimeout
+lazy from harness.ops.letters.bulk import MAX_BULK
+lazy from harness.ops.letters.bulk_queries import BulkRequest
+lazy from harness.ops.request import DEFAULT_RATE, DEFAULT_STOP_AFTER
+lazy from harness.store.dead_letter_search import Filter
+lazy from harness.store.dead_letters import Destination
 
 _PERMISSIONS = ("view", "view_payload", "replay", "discard", "bulk")
 
@@ -34,8 +41,6 @@ _PERMISSIONS = ("view", "view_payload", "replay", "discard", "bulk")
 @cache
 def _import_tasks(harness: Runtime) -> None:
     """Register the tasks that a worker would know, once."""
-    from harness.ops.access.masking import import_task_modules
-
     import_task_modules(harness)
     harness.define_builtin_jobs()
 
@@ -54,16 +59,12 @@ class DeadLetterAdmin(admin.ModelAdmin):
         Returns:
             An identity for all tenants. Its clearance is 3 for a superuser and 0 otherwise.
         """
-        from harness.ops.access.identity import HIGHEST, Identity, Permission
-
         user = request.user
         granted = {Permission(name) for name in _PERMISSIONS if user.has_perm(f"harness.{name}_deadletter")}
         clearance = HIGHEST if getattr(user, "is_superuser", False) else 0
         return Identity(str(user.get_username()), frozenset({*granted, Permission.platform}), None, clearance)
 
     def has_view_permission(self, request: Any, obj: Any = None) -> bool:
-        from harness.ops.access.identity import Permission
-
         return bool(request.user.is_authenticated) and self.get_identity(request).may(Permission.view)
 
     def has_add_permission(self, request: Any, obj: Any = None) -> bool:
@@ -85,11 +86,6 @@ class DeadLetterAdmin(admin.ModelAdmin):
 
         @wraps(view)
         def wrapper(request: Any, *args: str) -> Any:
-            from harness.db.errors import DatabaseUnavailable
-            from harness.ops.access.identity import Permission
-            from harness.ops.admin import Admin
-            from harness.ops.errors import Forbidden, NotFound, QueryTimeout
-
             try:
                 service = Admin(get_harness(), self.get_identity(request))
                 service.require(Permission.view)
@@ -106,9 +102,6 @@ class DeadLetterAdmin(admin.ModelAdmin):
         return self.admin_site.admin_view(wrapper)
 
     def _list(self, request: Any, service: Admin) -> Any:
-        from harness.contrib.django.forms import FilterForm
-        from harness.ops.access.identity import Permission
-
         query = request.GET.copy()
         query.setdefault("status", "pending_review")
         form = FilterForm(query.copy())
@@ -130,12 +123,6 @@ class DeadLetterAdmin(admin.ModelAdmin):
 
     def _action(self, request: Any, service: Admin) -> Any:
         """Ask for confirmation, then replay or discard each selected dead letter."""
-        from harness.contrib.django.forms import ActionForm
-        from harness.db.errors import DatabaseUnavailable
-        from harness.ops.access.identity import Permission
-        from harness.store.dead_letter_search import Filter
-        from harness.store.dead_letters import Destination
-
         form = ActionForm(request.POST)
         back = redirect(f"{self.admin_site.name}:harness_deadletter_changelist")
         if not form.is_valid():
@@ -165,12 +152,6 @@ class DeadLetterAdmin(admin.ModelAdmin):
 
     def _bulk(self, request: Any, service: Admin) -> Any:
         """Ask for confirmation, then start a bulk operation on every pending dead letter that matches the filter."""
-        from harness.contrib.django.forms import BulkForm, FilterForm
-        from harness.ops.access.identity import Permission
-        from harness.ops.letters.bulk import MAX_BULK
-        from harness.ops.letters.bulk_queries import BulkRequest
-        from harness.ops.request import DEFAULT_RATE, DEFAULT_STOP_AFTER
-
         filters = FilterForm(request.GET)
         form = BulkForm(request.POST)
         back = redirect(f"{self.admin_site.name}:harness_deadletter_changelist")
@@ -204,8 +185,6 @@ class DeadLetterAdmin(admin.ModelAdmin):
         return back
 
     def _render(self, request: Any, template: str, title: str, status: int = 200, **context: Any) -> Any:
-        from harness.ops.access.identity import Permission
-
         request.current_app = self.admin_site.name
         identity = self.get_identity(request)
         actions = [action for action in ("replay", "discard") if identity.may(Permission(action))]

@@ -4,6 +4,9 @@ from django.apps import AppConfig
 from django.core import checks
 from django.db.models.signals import post_migrate, pre_migrate
 
+lazy from harness.contrib.django.checks import check_configuration, check_tables
+lazy from harness.contrib.django.tables import flush_test_tables, migrate_tables
+
 
 class HarnessConfig(AppConfig):
     name = "harness.contrib.django"
@@ -11,9 +14,6 @@ class HarnessConfig(AppConfig):
     verbose_name = "Jobs"
 
     def ready(self) -> None:
-        from harness.contrib.django.checks import check_configuration, check_tables
-        from harness.contrib.django.tables import flush_test_tables, migrate_tables
-
         checks.register(check_configuration, "harness")
         checks.register(check_tables, "harness", checks.Tags.database, deploy=True)
         pre_migrate.connect(migrate_tables, sender=self)

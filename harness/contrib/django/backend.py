@@ -35,6 +35,7 @@ from harness.core.ids import uuid7
 from harness.delivery.job import Job
 from harness.jobs.invocation import CURRENT_INVOCATION, is_decorated
 from harness.jobs.task import JobTask
+lazy from harness.worker.spawning.inheritance import on_spawn
 
 __all__ = ["HarnessBackend", "HarnessTask", "JobContext"]
 
@@ -173,8 +174,6 @@ def _run(sender: type, result: TaskResult, job: Job) -> TaskResult:
 
 @signals.worker_init.connect
 def _prepare_worker(sender: Any, **_: Any) -> None:
-    from harness.worker.spawning.inheritance import on_spawn
-
     _define_other_jobs()
     on_spawn(sender, _define_other_jobs)
 

@@ -11,6 +11,7 @@ from harness.app import Harness
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import HarnessError
 from harness.schema.revisions import SchemaStatus, get_schema_status
+lazy from harness.schema.migrations import current_revision
 
 
 def check_configuration(**kwargs: Any) -> list[Any]:
@@ -54,8 +55,6 @@ def _is_routed_away(model: Any, alias: str) -> bool:
 
 def check_tables(databases: Sequence[str] | None = None, **kwargs: Any) -> list[Any]:
     """Check that the tables are up to date. Run by `manage.py check --deploy --database ALIAS`."""
-    from harness.schema.migrations import current_revision
-
     try:
         harness = get_harness()
         alias = get_alias(harness)

@@ -2,7 +2,7 @@
 
 import sys
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.core.management import CommandError
 from django.db import connections
@@ -13,17 +13,18 @@ from harness.core.errors import HarnessError
 from harness.core.quoting import quote
 from harness.core.text import with_app
 from harness.schema.revisions import SchemaStatus, get_schema_status, newest_revision
-
-if TYPE_CHECKING:
-    from harness.db.database import Database
+lazy from harness.db.database import Database
+lazy from harness.db.other_databases import get_django_alias
+lazy from harness.features.once.api import get_once_databases
+lazy from harness.features.once.table import create_tables
+lazy from harness.schema.migrations import current_revision, upgrade
+lazy from harness.schema.tables import tables_of
+lazy from harness.store.django_tests import is_test_database, is_testing
+lazy from harness.transaction.django.database import create_database
 
 
 def migrate_tables(using: str, verbosity: int = 1, stdout: Any = None, **kwargs: Any) -> None:
     """Apply the Alembic revisions before Django's migrations, so that data migrations can enqueue jobs."""
-    from harness.features.once.api import get_once_databases
-    from harness.features.once.table import create_tables
-    from harness.schema.migrations import upgrade
-
     if connections[using].vendor != "postgresql":
         return
     report: str | None
@@ -46,17 +47,11 @@ def migrate_tables(using: str, verbosity: int = 1, stdout: Any = None, **kwargs:
 
 
 def _is_once_database(harness: Harness, using: str) -> bool:
-    from harness.db.other_databases import get_django_alias
-    from harness.features.once.api import get_once_databases
-
     return using in map(get_django_alias, get_once_databases(harness).list_references())
 
 
 def _holds_only_fences(harness: Harness, using: str) -> bool:
     """Return whether the alias is in `once_databases`, and does not lead to the harness's own database."""
-    from harness.store.django_tests import is_testing
-    from harness.transaction.django.database import create_database
-
     if is_testing() or not harness.settings.once_databases:  # in tests, each migrated alias has its own database
         return _is_once_database(harness, using)
     with ExitStack() as cleanup:
@@ -69,10 +64,6 @@ def _holds_only_fences(harness: Harness, using: str) -> bool:
 def _migrate_through(harness: Harness, using: str) -> str | None:
     """Migrate with another alias of the harness's database, such as that of its owner. Return what to report."""
     from sqlalchemy.exc import DBAPIError
-
-    from harness.schema.migrations import current_revision, upgrade
-    from harness.store.django_tests import is_testing
-    from harness.transaction.django.database import create_database
 
     alias = get_alias(harness)
     schema = harness.settings.schema_name
@@ -114,9 +105,6 @@ def _is_same_database(one: Database, other: Database) -> bool:
 
 def flush_test_tables(using: str, **kwargs: Any) -> None:
     """Forget all jobs when a `TransactionTestCase` flushes the test database. The audit log is append-only."""
-    from harness.schema.tables import tables_of
-    from harness.store.django_tests import is_test_database, is_testing
-
     connection = connections[using]
     if "plan" in kwargs or not (is_testing() and is_test_database(connection)):  # only `migrate` passes a plan
         return

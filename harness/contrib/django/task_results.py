@@ -28,6 +28,7 @@ from harness.outcomes.state import JobState
 from harness.outcomes.status import JobStatus
 from harness.store.fence import Key
 from harness.store.inbox import load_message
+lazy from harness.ops.jobs.status import build_status, read_rows, resolve_merged  # a producer may never read one
 
 #: The message header that holds the value of `describe`.
 HEADER = "harness_django_task"
@@ -100,8 +101,6 @@ def load(harness: Harness, result_id: str, *, own: bool = False) -> TaskResult |
 
 
 def _load(harness: Harness, result_id: str, *, own: bool) -> TaskResult | None:
-    from harness.ops.jobs.status import build_status, read_rows, resolve_merged  # a producer may never read one
-
     with harness.database.begin("status") as session:
         reader = session if own else connections[get_alias(harness)]
         for _ in range(2):  # the task may succeed between the two statements

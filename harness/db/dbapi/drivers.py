@@ -16,6 +16,7 @@ from sqlalchemy.util import await_only
 from harness.core.errors import TransactionRefused
 from harness.db.errors import CommitRolledBack, DatabaseUnavailable
 from harness.db.guard import ENDED, Phase, TransactionGuard
+lazy from harness.db.charsets.encoding_names import normalize_encoding  # few processes need it
 
 #: Connection arguments that change how statements behave, and so are not copied to the harness's own connections.
 DRIVER_ARGUMENTS = ("autocommit", "connection_factory", "context", "cursor_factory", "prepare_threshold", "row_factory")
@@ -90,8 +91,6 @@ def read_encodings(connection: Any) -> tuple[str, str]:
         return "UTF8", "UTF8"
     if client == "UTF8":
         return server, client
-    from harness.db.charsets.encoding_names import normalize_encoding  # few processes need it
-
     return server, getattr(driver, "sent_encoding", None) or normalize_encoding(client)
 
 

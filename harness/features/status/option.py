@@ -6,14 +6,13 @@ from typing import Any
 from harness.arguments import marks
 from harness.features.status.step import StatusStep
 from harness.jobs.options.option import Definition, NewOption, warn_once
+lazy from harness.canvas.step import encode_result  # defining a job must not create the backends' loggers
 
 #: A larger result could exceed PostgreSQL's limits, which would fail the job at its commit.
 MAX_RESULT_BYTES = 64 * 1024 * 1024
 
 
 def _encode(definition: Definition, result: Any) -> bytes | None:
-    from harness.canvas.step import encode_result  # defining a job must not create the backends' loggers
-
     if result is None:
         return None
     try:

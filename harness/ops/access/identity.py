@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from harness.schema.tables import Tenants
+lazy from harness.schema.tables import Tenants  # every page of Django's admin asks for an identity
 
 
 class Permission(StrEnum):
@@ -105,8 +103,6 @@ class Identity:
                 unowned = False
                 if granted.tenants is not None:
                     names = granted.tenants if names is None else names & granted.tenants
-        from harness.schema.tables import Tenants  # every page of Django's admin asks for an identity
-
         return Tenants(names, unowned)
 
     def clearance_for(self, tenant: str | None, *permissions: Permission) -> int:

@@ -36,6 +36,8 @@ from harness.ops.letters.cause_queries import Causes
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
 from harness.store.pruning import BATCH, FeaturePruners, PruneRun
+lazy from harness.ops.erasing.erasure import expire_messages  # loads most operations
+lazy from harness.schema import migrations  # workers never load Alembic
 
 if TYPE_CHECKING:
     from harness.schema.migrations import LockTimeouts
@@ -63,15 +65,11 @@ class Maintenance(Collaborator):
 
     def revision(self) -> str | None:
         """Return the schema's revision, or None if it has no tables."""
-        from harness.schema import migrations  # workers never load Alembic
-
         self.scope.require_everything()
         return migrations.current_revision(self.scope.database, self.store.schema)
 
     def migrate(self, timeouts: LockTimeouts, *, down: str | None = None) -> None:
         """Upgrade the tables, or downgrade them to the revision `down`. Requires every permission."""
-        from harness.schema import migrations
-
         self.scope.require_everything(*Permission)
         if down is None:
             migrations.upgrade(self.scope.database, self.store.schema, timeouts=timeouts)
@@ -113,8 +111,6 @@ def run_prune(
         log.error("prune: cannot remove expired attachments: %s", error)
         counts["failed"] += 1
     if isinstance(settings.audit_messages_ttl, float):
-        from harness.ops.erasing.erasure import expire_messages  # loads most operations
-
         try:
             expire_messages(harness, actor)
         except TablesUnusable as error:

@@ -25,6 +25,7 @@ from harness.runtime import Runtime
 from harness.store.dead_letter_search import Filter
 from harness.store.dead_letters import Destination
 from harness.store.monitoring.heartbeats import BEAT, HeartbeatSender
+lazy from harness.ops.letters.queues import find_queues  # most workers never need it
 
 log = logging.getLogger("harness")
 
@@ -112,8 +113,6 @@ def _with_errors(action: Callable[..., Counts]) -> dict[str, Any]:
 
 def _log_queues(harness: Runtime, ids: list[int]) -> None:
     """Log where a replay goes. The replay itself retries and reports an error of the database."""
-    from harness.ops.letters.queues import find_queues  # most workers never need it
-
     with suppress(DatabaseUnavailable, DBAPIError), harness.database.begin("read_dead_letter") as session:
         queues = find_queues(session, harness.store, harness.settings.service, Filter(ids=tuple(ids)))
         if queues.summary:

@@ -14,6 +14,7 @@ from typing import Any
 from sqlalchemy.orm import InstanceState, Session
 
 from harness.failures.frames import is_application_file
+lazy from harness.transaction.guesses.restarts import is_restarted
 
 #: These packages create tasks on behalf of their callers.
 _INTERMEDIARIES = frozenset(("asyncio", "ddtrace", "newrelic", "opentelemetry", "sentry_sdk", "wrapt"))
@@ -51,8 +52,6 @@ def serves_client(
         creator: The globals of the module that started the task.
         starters: The function that did so, and its nearest callers.
     """
-    from harness.transaction.guesses.restarts import is_restarted
-
     if frame is None:
         return not is_application(creator)
     if not is_application(creator) and not is_application(frame.f_globals):

@@ -13,6 +13,7 @@ from harness.core.callables import require_value
 from harness.core.errors import ConfigError, NoDatabase
 from harness.core.text import masked, safe_str, type_name
 from harness.db.database import Database
+lazy from harness.transaction.sqlalchemy.connector import Connector
 
 _SUPPORTED_DRIVERS = ("psycopg2", "psycopg", "asyncpg")
 _SHARDED = (
@@ -107,8 +108,6 @@ class AppSessions:
 
     def create_database(self, pool_size: int, schema: str = "core") -> Database:
         """Return a pool with the engine's URL, `connect_args`, `creator` and `do_connect` listeners."""
-        from harness.transaction.sqlalchemy.connector import Connector
-
         connector = Connector(self.resolve().bind.engine, schema)
         return Database(connector.url, pool_size=pool_size, configure=connector.configure)
 

@@ -38,7 +38,7 @@ LANES = {
     "lowest": Lane(read_floors()),
     "postgres14": Lane(("sqlalchemy==2.1.*", "redis==6.4.*", "django==5.2.*", "sentry-sdk==2.*"), 14),
     "postgres15": Lane(("sqlalchemy==2.0.*", "redis==7.*", "django==6.0.*"), 15),
-    "postgres16": Lane(("sqlalchemy==2.1.0", "redis==7.*"), 16),
+    "postgres16": Lane(("sqlalchemy==2.1.0", "redis==7.*", "sentry-sdk==3.*"), 16),
     "postgres17": Lane(("sqlalchemy==2.0.*", "sentry-sdk==2.*"), 17),
     "latest": Lane(("django>=6.1",)),
 }

@@ -38,5 +38,5 @@ def test_runtime_requirements_include_the_extras_but_no_tools():
 def test_each_major_version_of_sentry_is_allowed_and_has_a_lane():
     [required] = [each for each in read_runtime_requirements() if each.name == "sentry-sdk"]
     pins = {pin.partition("==")[2] for lane in LANES.values() for pin in lane.pins if pin.startswith("sentry-sdk")}
-    assert pins == {"1.45", "2.*", "3.*"}
+    assert pins == {"2.41", "2.*", "3.*"}
     assert all(pin.removesuffix(".*") in required.specifier for pin in pins)

@@ -52,13 +52,22 @@ from harness.ops.cli.terminal import (
 from harness.ops.cli.unmatched import check_unmatched, report_unmatched
 from harness.ops.request import DEFAULT_RATE, read_pair, read_rate, read_status, read_text
 from harness.outcomes.state import DEAD_LETTER_STATUSES
+lazy from harness.maintenance.replay import Result, no_such_dead_letter
+lazy from harness.ops.cli.letters.causes import cause_json, describe_cause
+lazy from harness.ops.cli.letters.paced_replay import replay_paced, show_progress
+lazy from harness.ops.cli.letters.show import audit_json, dead_letter_json, write_dead_letter
+lazy from harness.ops.errors import NotFound
+lazy from harness.ops.letters.actions import DeadLetterReview
+lazy from harness.ops.letters.bulk_queries import BulkRequest
+lazy from harness.ops.letters.causes import CauseReader
+lazy from harness.ops.letters.error_search import ErrorSearch
+lazy from harness.ops.letters.messages import CauseMessages
+lazy from harness.store.dead_letter_search import Filter
 
 if TYPE_CHECKING:
-    from harness.maintenance.replay import Result
     from harness.ops.admin import Admin
-    from harness.ops.letters.bulk_queries import BulkRequest
     from harness.ops.records import ErrorGroup
-    from harness.store.dead_letter_search import Argument, Filter
+    from harness.store.dead_letter_search import Argument
     from harness.store.dead_letters import DeadLetter
 
 MAX_ERRORS_SHOWN = 20
@@ -173,8 +182,6 @@ def list_(limit: int, before: int | None, reveal: bool, actor: str, as_json: boo
     Shows pending ones unless --status is given. With --json, `total` counts all matches, and `next` is the value of
     --before for the next page, or null. The read is audited.
     """
-    from harness.ops.cli.letters.show import dead_letter_json
-
     admin = current_admin(actor)
     _explain_masked_search(admin, given, reveal=reveal)
     now = datetime.now(UTC)
@@ -211,10 +218,6 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
     first. Each shows its newest error and a suggested command. If its messages differ, the most common ones are listed
     with their counts, which come from a sample if the cause has over 500 dead letters.
     """
-    from harness.ops.cli.letters.causes import cause_json, describe_cause
-    from harness.ops.letters.causes import CauseReader
-    from harness.ops.letters.messages import CauseMessages
-
     admin = current_admin()
     if not admin.is_read_only():
         admin.triage.update()
@@ -291,10 +294,6 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 
     Secrets are masked unless --reveal is given. The read is audited, so a read-only connection omits the arguments.
     """
-    from harness.maintenance.replay import no_such_dead_letter
-    from harness.ops.cli.letters.show import audit_json, dead_letter_json, write_dead_letter
-    from harness.ops.errors import NotFound
-
     admin = current_admin(actor)
     try:
         dead_letter = admin.letters.record(
@@ -352,9 +351,6 @@ def replay(
     failures, so without --rate it replays 10 per second. It also waits while replayed jobs keep failing and retrying:
     see "Stop a replay that fails" in the console's guide.
     """
-    from harness.ops.letters.actions import DeadLetterReview
-    from harness.ops.letters.bulk_queries import BulkRequest
-
     if rate or stop_after:
         if to_task or to_queue:
             raise click.UsageError("--rate and --stop-after cannot be combined with --to-task or --to-queue.")
@@ -382,8 +378,6 @@ def discard(**given: Any) -> None:
     If a job has already succeeded, its dead letter is resolved instead. With filters, confirm the number of matches at
     the prompt, with --expect or with --yes.
     """
-    from harness.ops.letters.actions import DeadLetterReview
-
     _bulk("discard", partial(DeadLetterReview.discard_many, in_batches=True), **given)
 
 
@@ -407,9 +401,6 @@ def _bulk(
     to_queue: str | None = None,
     **given: Any,
 ) -> None:
-    from harness.ops.cli.letters.paced_replay import replay_paced, show_progress
-    from harness.store.dead_letter_search import Filter
-
     admin = current_admin(actor)
     ctx = click.get_current_context()
     _explain_masked_search(admin, given, reveal=reveal)
@@ -482,8 +473,6 @@ def _write_errors(groups: list[ErrorGroup], total: int) -> None:
 
 def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
     """Build a filter. The status defaults to pending, or to any if `ids` are given."""
-    from harness.store.dead_letter_search import Filter
-
     status = read_status(given["status"] or ("all" if ids else "pending_review"))
     chosen = {"status": status, "arguments": given["arguments"] or ()}
     return Filter(ids=ids, **given | chosen)
@@ -491,8 +480,6 @@ def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
 
 def _search(admin: Admin, which: Filter, *, reveal: bool) -> Filter:
     """Resolve --argument and --error. Name the dead letters that could not be searched on stderr."""
-    from harness.ops.letters.error_search import ErrorSearch
-
     which = admin.letters.search_arguments(which, reveal=reveal)
     if ids := sorted({letter_id for each in which.arguments for letter_id in each.unsearched}):
         click.get_current_context().meta[_UNSEARCHED] = ids
@@ -542,8 +529,6 @@ def _choose(
 
 def _conflicts(admin: Admin, ids: list[int]) -> int:
     """Count the ID conflicts among these dead letters."""
-    from harness.store.dead_letter_search import Filter
-
     return len(admin.letters.matching_ids(Filter(ids=tuple(ids), reason=Reason.conflict, unresolved=True)))
 
 
@@ -558,8 +543,6 @@ _DONE = {
 
 
 def _write_dry_run(verb: str, done: list[tuple[int, Result | Exception]], as_json: bool) -> None:
-    from harness.maintenance.replay import Result
-
     if as_json:
         results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
         write_json({"matched": len(done), "dry_run": True, "results": results} | _describe_unsearched())
@@ -597,8 +580,6 @@ def _write_results(done: list[tuple[int, Result | Exception]], counts: dict[str,
 
 def _result(what: Result | Exception) -> dict[str, str]:
     """Describe one result or error."""
-    from harness.maintenance.replay import Result
-
     if isinstance(what, Result):
         return {"result": what}
     if isinstance(what, Refused):
