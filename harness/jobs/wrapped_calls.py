@@ -7,7 +7,7 @@ from harness.core.errors import Cancelled, OutcomeUnknown, TransactionRefused
 from harness.core.text import safe_str, type_name
 from harness.delivery.types import External
 from harness.transaction.changes import WrappedCall
-from harness.transaction.observer import get_observer
+from harness.transaction.observer import has_written_in_function
 from harness.transaction.transaction import JobTransaction
 
 _CAUGHT = (
@@ -34,7 +34,7 @@ def follow_call(transaction: JobTransaction) -> Iterator[None]:
         yield
     except BaseException as error:  # a timeout arrives as a cancellation
         may_query = not isinstance(error, _EXITS) and transaction.guard.seen.statements > statements
-        if may_query and _has_written_in_function(transaction):
+        if may_query and has_written_in_function(transaction):
             changes.note_write()
         call.left = transaction.list_unflushed() - call.found
         call.error = error
@@ -42,12 +42,6 @@ def follow_call(transaction: JobTransaction) -> Iterator[None]:
     finally:
         if call.error is None:
             changes.calls.remove(call)
-
-
-def _has_written_in_function(transaction: JobTransaction) -> bool:
-    """Ask the server for a write that no statement has shown. After one that did show, its locks prove nothing."""
-    seen = transaction.guard.seen
-    return seen.called_function and not seen.wrote and bool(get_observer(transaction).inspector.read_locks().written)
 
 
 def find_caught_error(transaction: JobTransaction) -> BaseException | None:

@@ -650,6 +650,50 @@ variant(
 )
 
 
+def run_for_caller(execute, key, sql):
+    record.delay(key) if sql == "send" else execute(sql.format(key))
+
+
+if LAYER == "django":
+
+    @harness.job(name="applied")
+    def applied(key: str, sql: str):
+        from django.db import connection
+
+        run_for_caller(connection.cursor().execute, key, sql)
+
+else:
+
+    @harness.job(name="applied")
+    def applied(session: Session, key: str, sql: str):
+        run_for_caller(session.connection().exec_driver_sql, key, sql)
+
+
+POST = "INSERT INTO rows (key, note, tenant) VALUES ('{}', 'posted', '')"
+
+
+async def apply_and_retry(store, call, apply):
+    apply(call.job)
+    fail_first_attempt(call)
+
+
+def apply_outside(job):
+    with job.outside_transaction():
+        applied.apply((job.id, POST))
+
+
+for name, apply in {
+    "writer": lambda job: applied.apply((job.id, POST)).failed(),
+    "sender": lambda job: applied.apply((job.id, "send")).failed(),
+    "writing_function": lambda job: applied.apply((job.id, "SELECT add_row('{}')")).failed(),
+    "writing_group": lambda job: group(applied.s(job.id, POST)).apply().failed(),
+    "reader": lambda job: applied.apply((job.id, "SELECT '{}'")),
+    "writer_with_id": lambda job: applied.apply((job.id, POST), task_id=f"{job.id}-applied"),
+    "writer_outside": apply_outside,
+}.items():
+    variant(f"applies_{name}", apply_and_retry, apply)
+
+
 # asyncio tasks.
 
 

@@ -291,6 +291,28 @@ def test_unread_failure_of_an_applied_job_fails_its_caller(site, name):
     assert_dead(site, name, "permanent", "invoice.apply()")
 
 
+APPLIED = "applies_writer applies_writing_function applies_writing_group"
+
+
+@on("asyncpg", "url")
+@each(f"{APPLIED} applies_sender")
+def test_applied_job_may_not_commit_what_its_callers_retry_would_repeat(site, name):
+    assert_dead(site, name, "permanent", "task_id=", attempts=2)
+    assert count_calls(site, name) == 0
+
+
+@on("django", "psycopg2")
+@each(APPLIED)
+def test_applied_job_that_joins_its_callers_transaction_writes_once(site, name):
+    assert_done(site, name, ["posted"])
+
+
+@on("asyncpg", "url")
+@pytest.mark.parametrize(("name", "posts"), [("reader", 0), ("writer_with_id", 1), ("writer_outside", 2)])
+def test_applied_job_may_read_or_take_an_explicit_form(site, name, posts):
+    assert_done(site, f"applies_{name}", ["posted"] * posts)
+
+
 def test_unread_failure_fails_a_caller_with_its_own_commits(site):
     name = "ignores_failed_job_with_own_commits"
     assert (site.run(name), site.read_error(name)) == ("dead", "declined")
