@@ -71,7 +71,7 @@ def main(
     raw = results if results and results.suffix == ".json" else None
     recording = Recording("peers", None if raw else results)
     machine = f"{recording.conditions['hardware']}; load {os.getloadavg()[0]:.1f} before the run"
-    measured = {}
+    measured: dict[str, Any] = {}
     for name in [broker] if broker else BROKERS:
         try:
             found = measure(name, rounds, jobs, {BASE, *(only or (*CELERY, *COMMANDS))}, accidents)

@@ -97,10 +97,11 @@ def _list_all_parts(kind: type, values: list[Any]) -> Iterable[Any] | None:
     if not issubclass(kind, BaseModel):
         return levels.list_builtin_parts(kind, values)
     try:
-        extras = list(filter(None, map(attrgetter("__pydantic_extra__"), values)))
+        extras: list[Any] = list(filter(None, map(attrgetter("__pydantic_extra__"), values)))
     except AttributeError:  # a SQLModel row from a query
         return None
-    return chain.from_iterable(map(dict.values, chain(map(vars, values), extras)))
+    attributes: Iterable[Any] = map(vars, values)
+    return chain.from_iterable(map(dict.values, chain(attributes, extras)))
 
 
 def _describe(value: Any) -> str:

@@ -50,7 +50,7 @@ def search_errors(
     last_id = (func.max if oldest_first else func.min)(head.c.id)
     matches = func.array_agg(head.c.id).filter(error_contains(head, words))
     scanned, last, ids = session.execute(select(func.count(), last_id, matches)).one()
-    found: list[int] = ids or []
+    found: list[int] = list(ids or ())
     if scanned == SCANNED and len(found) < limit:
         found += _search_index(session, table, terms, words, limit - len(found), last, oldest_first)
     return sorted(found, reverse=not oldest_first)[:limit]

@@ -90,7 +90,7 @@ class _SkippingEvent:
         return getattr(self.original, name)
 
     def __iter__(self) -> Iterator[Listener]:
-        return iter(self.original)
+        yield from self.original
 
     def __call__(self, session: Session) -> None:
         is_outermost = not session.in_nested_transaction()

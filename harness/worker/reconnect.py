@@ -31,7 +31,7 @@ def adjust_steps(consumer: Consumer) -> None:
         if isinstance(step, Control):
             step.start = partial(_start_control, step, step.start)
         elif isinstance(step, DelayedDelivery):
-            step.start = partial(_start_delayed_delivery, step, step.start)
+            step.start = partial(_start_delayed_delivery, step, step.start)  # type: ignore[method-assign]
 
 
 def _start_control(step: Any, start: Callable[[Any], None], consumer: Consumer) -> None:

@@ -209,7 +209,8 @@ class CursorProxy:
         setattr(self._wrapped, name, value)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._wrapped)
+        rows: Iterator[Any] = iter(self._wrapped)
+        return rows
 
     def __enter__(self) -> Self:
         return self

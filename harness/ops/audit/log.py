@@ -26,7 +26,7 @@ class AuditReader(Collaborator):
         with self.scope.begin() as session:
 
             def fetch(last: dict[str, Any] | None, size: int) -> list[dict[str, Any]]:
-                options = equal | {"limit": size, "before": last["id"] if last else before}
+                options: dict[str, Any] = equal | {"limit": size, "before": last["id"] if last else before}
                 return self.store.audit.find(session, self.service, tenants=scope.tenants, **options)
 
             rows = scope.scan(session, fetch, scope.with_visible_letter, limit)

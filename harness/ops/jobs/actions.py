@@ -80,8 +80,10 @@ class JobSteering(Collaborator):
     @requiring_audit()
     def cancel(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> list[Dead]:
         """Turn a waiting job into a `revoked` dead letter."""
-        options = self._authorize_jobs([job_id], task) | {"then": lambda session: then(session, None)}
-        return cancel_waiting(self.harness, job_id, self.actor, reason, **options)
+        options = self._authorize_jobs([job_id], task)
+        return cancel_waiting(
+            self.harness, job_id, self.actor, reason, then=lambda session: then(session, None), **options
+        )
 
     def select(self, which: JobFilter, limit: int) -> list[int]:
         """Return the row IDs of the first matching jobs that the identity may steer."""

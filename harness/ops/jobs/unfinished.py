@@ -74,9 +74,8 @@ class UnfinishedTask:
         """Build the value from the result of `describe_message`."""
         since, eta = (datetime.fromtimestamp(facts[name], UTC) if name in facts else None for name in ("sent", "eta"))
         known = {name: value for name, value in facts.items() if name in cls.__slots__}
-        return cls(
-            **{"job_id": None} | known | {"since": since, "eta": eta}, state=state, seen_at=seen_at, worker=worker
-        )
+        values: dict[str, Any] = {"job_id": None, **known, "since": since, "eta": eta}
+        return cls(**values, state=state, seen_at=seen_at, worker=worker)
 
     @property
     def place(self) -> str:

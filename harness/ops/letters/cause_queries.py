@@ -317,8 +317,8 @@ def _tenants(tenants: Iterable[str | None] | None) -> list[str] | None:
 
 
 def _cause(row: Row[Any]) -> Cause:
-    values = dict(row._mapping)
-    return Cause(**values | {"reason": Reason(values["reason"]), "state": State(values["state"])})
+    values: dict[str, Any] = {**row._mapping, "reason": Reason(row.reason), "state": State(row.state)}
+    return Cause(**values)
 
 
 _SLOT = f"date_bin('{SLOT} s', {{at}}, timestamptz '2000-01-01 00:00+00')"

@@ -116,7 +116,7 @@ class _Recording:
         return _Differences(
             list(filter(_needs_restoring, changes)),
             [name for name, place, key, old in self.fields if not _equal(place.get(key, old), old)],
-            [name for name, *sample in self.collections if not _has_only_grown(*sample)],
+            [name for name, items, length, sample in self.collections if not _has_only_grown(items, length, sample)],
         )
 
     def _record(self, name: str, value: Any) -> Iterable[_Reference]:

@@ -88,7 +88,7 @@ class AppSnapshot:
     @classmethod
     def take(cls, harness: Runtime, names: list[str]) -> Self:
         app = harness.app
-        constructor = app.__reduce_keys__() | {"class": type(app)}
+        constructor: dict[str, Any] = app.__reduce_keys__() | {"class": type(app)}
         changes = dict(constructor.pop("changes"))
         ours = {key: changes.pop(key) for key in [*changes] if "harness_" in str(key).lower()}
         keywords = _read_keywords(harness)

@@ -474,8 +474,8 @@ def _write_errors(groups: list[ErrorGroup], total: int) -> None:
 def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
     """Build a filter. The status defaults to pending, or to any if `ids` are given."""
     status = read_status(given["status"] or ("all" if ids else "pending_review"))
-    chosen = {"status": status, "arguments": given["arguments"] or ()}
-    return Filter(ids=ids, **given | chosen)
+    chosen: dict[str, Any] = given | {"status": status, "arguments": given["arguments"] or ()}
+    return Filter(ids=ids, **chosen)
 
 
 def _search(admin: Admin, which: Filter, *, reveal: bool) -> Filter:

@@ -216,7 +216,8 @@ def show_dead_letter(
     shown = {field.name: getattr(found, field.name) for field in fields(found)}
     shown["message"] = found.message and MessageView.of(found.message)
     shown["advice"] = name_keys(found.advice)
-    return DeadLetter(**shown | {"audit": [to_public_entry(row) for row in found.audit]})
+    shown["audit"] = [to_public_entry(row) for row in found.audit]
+    return DeadLetter(**shown)
 
 
 @router.get(
