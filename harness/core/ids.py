@@ -25,7 +25,8 @@ def idempotency_key(consumer: str, job_id: str) -> str:
 def uuid7() -> str:
     """Return a new UUIDv7 (RFC 9562), greater than any earlier one from this process.
 
-    Time-ordered IDs append to an index and reveal their age.
+    Time-ordered IDs append to an index and reveal their age. `uuid.uuid7` takes no lock, and after the clock has gone
+    back it adds a millisecond for each ID, which would misstate a job's send time.
     """
     detect_fork()
     millisecond, counter = _clock.tick()
