@@ -10,6 +10,7 @@ from uuid import UUID, uuid5
 from celery import Celery
 from celery.canvas import _chain, _chord, group, maybe_signature
 
+from harness.arguments.message import digest
 from harness.core.job_ids import normalize_id
 
 _NAMESPACE = UUID("0b1f6f0e-6f55-5c8d-8a57-3f4f1f0c9d21")
@@ -54,7 +55,7 @@ def _describe_call(app: Celery, step: Any) -> str | None:
     """Return what a step adds to its derived ID, or None if it is a plain task, whose every run has its own result."""
     name: str = step["task"]
     if (task := app._tasks.get(name)) is None:  # it may be plain, so calls that differ must not share a result
-        return f"{name}{tuple(step.get('args') or ())!r}{step.get('kwargs') or {}!r}"
+        return name + digest(step.get("args") or (), step.get("kwargs") or {}).hex()
     return name if getattr(task, "is_job", False) else None
 
 

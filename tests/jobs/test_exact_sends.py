@@ -207,6 +207,14 @@ def test_plain_task_after_a_job_with_an_id_returns_its_own_result(shop, monkeypa
     assert results == [2, 3]
 
 
+def test_id_of_a_step_that_the_sender_does_not_define_ignores_the_order_of_keys(shop, monkeypatch):
+    monkeypatch.delitem(shop.harness.app.tasks, "echo")
+    first = shop.step.s(label="other").set(task_id=uuid4().hex)
+    values = ({"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 2, "b": 1})
+    one, same, other = (chain(first, shop.harness.app.signature("echo", [value])).delay().id for value in values)
+    assert one == same != other
+
+
 def test_shared_step_gets_no_id_and_the_last_step_takes_that_of_the_chain(shop):
     last = shop.step.s(label="shared")
     for number in range(2):
