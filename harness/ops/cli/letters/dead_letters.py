@@ -319,7 +319,7 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 @click.option("--current-limits", is_flag=True, help="Clear their stored time limits, so that the workers' own apply.")
 @click.option(
     "--rate",
-    type=Parsed("rate", lambda text: read_rate(float(text), "rate")),
+    type=Parsed("rate", lambda text: read_rate(click.FLOAT(text), "rate")),
     metavar="N",
     help="Replay at most N per second, up to 10,000.",
 )
