@@ -15,7 +15,7 @@ from tests.rigs.workers import Worker, until
 
 pytestmark = pytest.mark.slow
 #: Installed apart, because its pytest plugin would start a tracer in every test run.
-DDTRACE = ("ddtrace==4.16.0", "ddtrace-internal==0.1.0", "bytecode==0.19.3", "envier==0.6.1")
+DDTRACE = ("ddtrace==4.18.1", "ddtrace-internal==0.6.1", "bytecode==0.19.3", "envier==0.6.1")
 #: Turns off everything but tracing.
 DATADOG = {
     f"DD_{name}_ENABLED": "false"

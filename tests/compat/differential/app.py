@@ -125,7 +125,9 @@ def install_observers():
     def record(signal, sender, task_id=None, state=None, **_):
         observe(task_id or sender.request.id, "signals", signal.name, state)
 
-    sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Recorder, include_local_variables=False, **SENTRY)
+    sentry_sdk.init(
+        "http://key@127.0.0.1:1/1", transport=Recorder, data_collection={"stack_frame_variables": False}, **SENTRY
+    )
     for name in ("task_prerun", "task_postrun", "task_success", "task_retry", "task_failure"):
         getattr(signals, name).connect(record, weak=False)
 
