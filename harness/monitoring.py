@@ -3,6 +3,9 @@
 The events need no extra. The other names are imported on first use, so that each needs only its own extra.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from harness.outcomes.outcome import (
     AlertSent,
     Discarded,
@@ -22,9 +25,25 @@ from harness.outcomes.outcome import (
     Replayed,
     Swept,
 )
-lazy from harness.ops.access.identity import Identity, Permission
-lazy from harness.ops.console.app import create_app
-lazy from harness.ops.metrics.collector import AsgiApp, ServiceMetrics, wsgi_app
+
+_LAZY_EXPORTS = {
+    "harness.ops.access.identity": ["Identity", "Permission"],
+    "harness.ops.console.app": ["create_app"],
+    "harness.ops.metrics.collector": ["AsgiApp", "ServiceMetrics", "wsgi_app"],
+}
+
+if TYPE_CHECKING:
+    from harness.ops.access.identity import Identity, Permission
+    from harness.ops.console.app import create_app
+    from harness.ops.metrics.collector import AsgiApp, ServiceMetrics, wsgi_app
+else:
+
+    def __getattr__(name: str) -> object:
+        for module, names in _LAZY_EXPORTS.items():
+            if name in names:
+                return getattr(import_module(module), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 __all__ = [
     "AlertSent",

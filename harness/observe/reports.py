@@ -27,7 +27,6 @@ from harness.store.dead_letters import DeadLetter
 from harness.store.fence import Key
 from harness.store.inbox import Arrival
 from harness.store.store import Store
-lazy from harness.observe.sentry_event import capture_dead_letter
 
 log = logging.getLogger("harness")
 event_log = logging.getLogger("harness.events")
@@ -139,9 +138,8 @@ def build_event(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outc
         case outcome.Expired():
             return outcome.JobExpired(**job)
         case Dead(reason, attempts, failure, dead_letter_id, job_id):
-            job["job_id"] = job_id or arrival.job_id
             event = JobDead(
-                **job,
+                **(job | ({"job_id": job_id} if job_id else {})),
                 attempt=attempts,
                 reason=reason,
                 dead_letter_id=dead_letter_id,
@@ -293,6 +291,8 @@ def send_to_sentry(event: Event) -> None:
     """
     if not isinstance(event, JobDead) or event.reason == Reason.revoked or (client := get_sentry_client()) is None:
         return
+    from harness.observe.sentry_event import capture_dead_letter
+
     _hide_log_from_sentry(event)
     if is_tracked(event.consumer) and event.error_type not in ("WorkerVanished", "Cancelled"):
         return  # Celery has handled this failure, so Sentry's own integrations have seen it

@@ -16,7 +16,6 @@ from harness.core.errors import UsageError
 from harness.db.database import Database
 from harness.testing.async_driver import BlockingConnection
 from harness.transaction.proxy import ConnectionProxy, SavepointProxy
-lazy from harness.transaction.django.proxy import DjangoProxy
 
 
 class SavepointDatabase(Database):
@@ -37,6 +36,8 @@ class SavepointDatabase(Database):
                 "harness_jobs and harness_async_session."
             )
         if hasattr(bind, "in_atomic_block"):
+            from harness.transaction.django.proxy import DjangoProxy
+
             engine = DjangoProxy(bind).engine
             raw = bind.connection
             connect = partial(DjangoProxy, bind)

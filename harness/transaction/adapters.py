@@ -16,10 +16,6 @@ from harness.transaction.sqlalchemy.engine_adapter import EngineTransaction
 from harness.transaction.sqlalchemy.sessions_adapter import SessionsTransaction, intercept_checkouts
 from harness.transaction.transaction import JobTransaction
 from harness.transaction.types import TransactionOptions
-lazy from harness.transaction.django.adapter import DjangoTransaction
-lazy from harness.transaction.django.database import create_database
-lazy from harness.transaction.django.proxy import allow_batching
-lazy from harness.transaction.sqlalchemy.async_adapter import AsyncTransaction
 
 
 class Adapters:
@@ -40,6 +36,8 @@ class Adapters:
     def create_database(self, pool_size: int = 1, schema: str = "core") -> Database:
         """Return the pool for retry decisions, the relay and operators. Raises ConfigError."""
         if self.django_alias is not None:
+            from harness.transaction.django.database import create_database
+
             return create_database(self.django_alias, pool_size)
         if self.sessions is not None:
             try:
@@ -74,6 +72,8 @@ class Adapters:
         if self.django_alias is not None and has_jobs:
             from django.db import connections
 
+            from harness.transaction.django.proxy import allow_batching
+
             allow_batching(connections[self.django_alias])
         elif self.sessions is not None and (engine := self.sessions.drop_inherited()) is not None and has_jobs:
             intercept_checkouts(engine)
@@ -84,11 +84,15 @@ class Adapters:
         """Return the transaction for one attempt. `is_async` specifies whether the handler is an `async def`."""
         watch_for_bypass()
         if self.django_alias is not None:
+            from harness.transaction.django.adapter import DjangoTransaction
+
             return DjangoTransaction(self.django_alias, database, options)
         source = self.sessions.resolve() if self.sessions else None
         if source is not None and not source.bind.dialect.is_async:
             return SessionsTransaction(source, database, options)
         if source is not None and is_async:
+            from harness.transaction.sqlalchemy.async_adapter import AsyncTransaction
+
             return AsyncTransaction(source, database, options)
         if options.defer_commits:
             return SessionsTransaction(self._get_own_source(database), database, options)

@@ -30,7 +30,6 @@ from harness.store.fence import Key
 from harness.store.inbox import Arrival
 from harness.store.store import FeatureRowsUnavailable
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
-lazy from harness.transaction.django.database import create_database
 
 #: The most databases that are used at a time.
 _PARALLEL = 64
@@ -165,6 +164,8 @@ def _in_transaction[T](operation: Callable[[Session], T], database: OnceDatabase
 def _create_pool(reference: Any, schema: str) -> Database:
     if (alias := get_django_alias(reference)) is not None:
         from django.db import connections
+
+        from harness.transaction.django.database import create_database
 
         if alias not in connections:
             raise ConfigError(f"It must name one of DATABASES: {', '.join(connections)}.")

@@ -46,7 +46,6 @@ from harness.store.enqueue import Enqueued, Entry, Steps
 from harness.store.inbox import Arrival, outside_consumer
 from harness.transaction.notify import hint_now
 from harness.transaction.transaction import JobTransaction, current_transaction, suspended
-lazy from harness.jobs.send import on_commit  # Django is optional
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -163,6 +162,8 @@ def redirect_to_session(harness: Runtime, session: Any) -> AbstractContextManage
 
 def capture_on_commit() -> None:
     """Extend transactional sending to `delay_on_commit()` and `apply_async_on_commit()`."""
+    from harness.jobs.send import on_commit  # Django is optional
+
     on_commit.install(_is_stored)
 
 

@@ -12,8 +12,6 @@ from harness.runtime import Runtime
 from harness.worker.bootsteps import PUBLISH_EVERY, OuterStep, RelayStep, find_step
 from harness.worker.reporting.counters import EventCounter, Pipe, WorkerCounts
 from harness.worker.spawning.inheritance import Descriptor, is_spawning, on_spawn
-lazy from harness.ops.metrics.port import Port  # needs the metrics extra
-lazy from harness.worker.spawning.bootstep import SpawnStep
 
 log = logging.getLogger("harness")
 
@@ -38,10 +36,14 @@ class MetricsStep(OuterStep):
         if find_spec("prometheus_client") is None:
             log.error("harness_metrics_port requires prometheus_client: pip install 'prometheus-client>=0.20'")
             return
+        from harness.ops.metrics.port import Port  # needs the metrics extra
+
         poller = find_step(worker, RelayStep).poller
         assert poller is not None
         port = Port(self._harness, self._counts, poller.describe_outage)
         if is_spawning(worker):
+            from harness.worker.spawning.bootstep import SpawnStep
+
             port.has_refused_jobs = find_step(worker, SpawnStep).has_refused_jobs
         self._on_stop.callback(port.close)
         port.open()

@@ -14,6 +14,7 @@ from typing import Any
 
 from harness.failures.frames import predates_process
 from harness.transaction.guesses.ownership import is_application
+from harness.transaction.guesses.references import read_global
 
 
 @dataclass
@@ -153,9 +154,10 @@ def _list_handlers(
 
 
 def _resolve(node: ast.expr, frame: FrameType) -> object:
-    """Return the value of an expression without running the application's code, or else None."""
+    """Return the value of an expression without running the application's code, other than an import, or else None."""
     match node:
         case ast.Name(name):
+            read_global(frame.f_globals, name)
             return {**frame.f_builtins, **frame.f_globals, **frame.f_locals}.get(name)
         case ast.Attribute(owner, name):
             return inspect.getattr_static(_resolve(owner, frame), name, None)

@@ -28,6 +28,7 @@ from harness.transaction.guesses.references import (
     find_names,
     find_thread_locals,
     is_application_class,
+    read_global,
 )
 
 #: Bounds on the work for each callback: the objects to visit, and the items of a collection to record.
@@ -143,7 +144,7 @@ class _Recording:
                 yield variable, contents
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         yield from (("a default argument", default) for default in defaults)
-        yield from find_helpers(map(function.__globals__.get, own.get("LOAD_GLOBAL", ())))
+        yield from find_helpers(read_global(function.__globals__, name) for name in own.get("LOAD_GLOBAL", ()))
 
     def _read_code(self, function: FunctionType) -> dict[str, frozenset[str]]:
         own = find_names(function.__code__)

@@ -23,6 +23,7 @@ from harness.transaction.guesses.references import (
     find_names,
     is_application_class,
     is_application_module,
+    read_global,
 )
 
 #: Bounds the work for each callback.
@@ -121,10 +122,10 @@ def _follow(start: Iterable[Code]) -> list[Code]:
 
 def _find_callees(caller: Code) -> Iterator[Any]:
     for name, store, key in _find_reads(caller.code):
-        yield (value := caller.module.get(name))
+        yield (value := read_global(caller.module, name))
         kind: Any = value if issubclass(type(value), type) else type(value)
         if is_application_module(value):
-            yield vars(value).get(key)
+            yield read_global(vars(value), key)
         elif kind is not FunctionType and is_application_class(kind):
             members = (key, *_IMPLICIT_METHODS) if store == "STORE_ATTR" else _IMPLICIT_METHODS
             yield from (vars(base).get(member) for base in kind.__mro__ for member in members)
@@ -136,12 +137,14 @@ def _unwrap(value: Any) -> Any:
 
 def _find_globals(reader: Code) -> Iterator[Global]:
     for name, store, key in _find_reads(reader.code):
-        yield Global(name, reader.module, name, value := reader.module.get(name), ("STORE_GLOBAL", "STORE_ATTR"))
+        value = read_global(reader.module, name)
+        yield Global(name, reader.module, name, value, ("STORE_GLOBAL", "STORE_ATTR"))
         if store == "STORE_SUBSCR" and type(value) is dict:
             yield Global(f"{name}[{key!r}]", value, key, value.get(key), (store,))
         elif store == "STORE_ATTR":
             place = _get_attributes(value)
-            yield Global(f"{name}.{key}", place, key, place.get(key), (store, "STORE_GLOBAL"))
+            inner = read_global(vars(value), key) if is_application_module(value) else place.get(key)
+            yield Global(f"{name}.{key}", place, key, inner, (store, "STORE_GLOBAL"))
 
 
 def _get_attributes(value: Any) -> Mapping[str, Any]:

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import pairwise
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, LazyImportType, ModuleType
 from typing import Any
 
 from harness.failures.frames import is_application_file
@@ -20,6 +20,17 @@ _ALIKE = {"DELETE_ATTR": "STORE_ATTR"}
 def is_application_class(kind: type) -> bool:
     """Return whether one of the application's modules defines a class."""
     return is_application_file(getattr(sys.modules.get(kind.__module__), "__file__", None))
+
+
+def read_global(module: dict[str, Any], name: str) -> Any:
+    """Return a global, or None if it has no value. A `lazy` import is carried out, as the code's own read would do."""
+    if type(value := module.get(name)) is not LazyImportType:
+        return value
+    try:
+        module[name] = value.resolve()
+    except Exception:  # the code gets this error itself, if it ever uses the name
+        return None
+    return module[name]
 
 
 def find_helpers(candidates: Iterable[Any]) -> Iterator[tuple[str, FunctionType]]:

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from threading import Thread
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from unittest import TestCase
 from unittest.mock import patch
 
@@ -407,6 +407,36 @@ def callbacks_read_a_global_in_a_method(job):
 def callbacks_read_a_global_in_another_module(job):
     for services.tenant in ("acme", "globex"):
         on_commit(lambda: services.report_tenant())
+
+
+def report_state(order):
+    seen.append(order.state)
+
+
+def call_with_lazy_imports(function):
+    """Call a function in a module of its own, whose lazy imports have not been carried out."""
+    module = {name: globals()[name] for name in ("__name__", "on_commit", "SimpleNamespace")}
+    exec("lazy from __main__ import report_state\nlazy import json\nlazy import missing_package", module)
+    FunctionType(function.__code__, module)()
+
+
+@case
+def callbacks_call_a_lazy_helper_in_a_loop(job):
+    def program():
+        order = SimpleNamespace()
+        for order.state in ("paid", "shipped"):
+            on_commit(lambda: report_state(order))
+
+    call_with_lazy_imports(program)
+
+
+@case
+def handler_is_first_to_use_a_callbacks_lazy_import(job):
+    def program():
+        on_commit(lambda: json.dumps(1) or missing_package)  # noqa: F821
+        json.dumps(2)
+
+    call_with_lazy_imports(program)
 
 
 @case

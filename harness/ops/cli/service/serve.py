@@ -14,8 +14,6 @@ from harness.ops.watch import run_watch
 from harness.runtime import Runtime
 from harness.worker.sidecars.process import stop_on_signals
 from harness.worker.sidecars.relay import run_relay
-lazy from harness.features.sources.server import serve  # requires the extra
-lazy from harness.ops.metrics.collector import ServiceMetrics, exposition, start_server  # requires the extra
 
 loglevel_option = click.option(
     "--loglevel", type=choice(["debug", "info", "warning", "error"]), default="info", show_default=True
@@ -74,6 +72,8 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
             click.echo(f"these webhooks need a separate process with --http: {', '.join(webhooks)}", err=True)
         receiver.run_receiver(harness, sources)
         return
+    from harness.features.sources.server import serve  # requires the extra
+
     try:
         serve(harness, sources, host, port)
     except OSError as error:
@@ -119,6 +119,8 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
     harness = current_harness()
     if find_spec("prometheus_client") is None:
         fail("prometheus_client is not installed. Install it: pip install 'prometheus-client>=0.20'")
+    from harness.ops.metrics.collector import ServiceMetrics, exposition, start_server  # requires the extra
+
     harness.app.loader.import_default_modules()
     _require_tables(harness, "omitting its metrics")
     service = ServiceMetrics(harness)
