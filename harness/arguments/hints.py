@@ -6,7 +6,7 @@ import importlib
 import inspect
 import sys
 import typing
-from annotationlib import Format
+from annotationlib import Format, call_evaluate_function
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from types import ModuleType, SimpleNamespace
@@ -76,15 +76,36 @@ def resolve(function: Callable[..., Any], annotation: Any) -> Any:
     target: Any = inspect.unwrap(getattr(function, "func", function))
     names = getattr(target, "__globals__", None) or getattr(type(target).__call__, "__globals__", {})
     holder: Any = SimpleNamespace(__annotations__={"value": annotation})
-    extra: dict[str, Any] = {}
+    extra: dict[str, Any] = {each.__name__: each for each in getattr(target, "__type_params__", ())}
     while True:
         try:
-            return typing.get_type_hints(holder, names, extra, include_extras=True)["value"]
+            return expand_alias(typing.get_type_hints(holder, names, extra, include_extras=True)["value"])
         except NameError as error:
             guarded = _find_type_checking_names(sys.modules.get(names.get("__name__", "")))
             if error.name is None or error.name in extra or error.name not in guarded:
                 raise
             extra[error.name] = _load(*guarded[error.name])
+
+
+def expand_alias(hint: Any) -> Any:
+    """Return what a `type` alias stands for, with its arguments filled in. Aliases inside the result stay."""
+    if not isinstance(alias := typing.get_origin(hint) or hint, typing.TypeAliasType):
+        return hint
+    try:
+        value = alias.__value__
+    except NameError:  # a name under `TYPE_CHECKING`
+        return call_evaluate_function(alias.evaluate_value, Format.STRING)
+    return expand_alias(substitute(value, dict(zip(alias.__parameters__, typing.get_args(hint), strict=False))))
+
+
+def substitute(hint: Any, arguments: Mapping[Any, Any]) -> Any:
+    """Replace the type variables in a hint by their `arguments`."""
+    if isinstance(hint, typing.TypeVar):
+        return arguments.get(hint, hint)
+    variables = getattr(hint, "__parameters__", ()) if arguments else ()
+    if any(variable in arguments for variable in variables):
+        return hint[tuple(arguments.get(variable, variable) for variable in variables)]
+    return hint
 
 
 @functools.cache

@@ -5,8 +5,6 @@ out of `argsrepr` or `kwargsrepr`. A name can also be inside a string, such as a
 work on decoded JSON and never modify their input.
 """
 
-import annotationlib
-import dataclasses
 import inspect
 import json
 import re
@@ -15,14 +13,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, repeat
-from types import UnionType
-from typing import Annotated, Any, NotRequired, Required, Union, Unpack, get_args, get_origin, get_type_hints
+from typing import Any, Unpack, get_args, get_origin
 from urllib.parse import quote, quote_plus, unquote
 
-from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from harness.arguments.reprs import MAX_REPR_LENGTH, Repr, split_entries, split_items
+from harness.arguments.shapes import Shape, get_field_hints, list_shapes
 from harness.core.escapes import locate_characters, restore_characters
 from harness.core.text import clean
 
@@ -241,50 +238,26 @@ def _is_random(word: str) -> bool:
 
 def mask_by_hint(value: Any, hint: Any) -> Any:
     """Mask the parts of `value` that `hint` declares secret, including fields of models and items of containers."""
-    if value is None or hint is Any or hint is inspect.Parameter.empty:
+    return _mask_by_shapes(value, list_shapes([hint]))
+
+
+def _mask_by_shapes(value: Any, shapes: list[Shape]) -> Any:
+    if value is None or not shapes:
         return value
-    if isinstance(hint, str):  # an annotation that could not be resolved
-        return MASK if "Secret" in hint else value
-    origin = get_origin(hint) or hint
-    parameters = get_args(hint)
-    if origin in (Annotated, Required, NotRequired, Unpack):
-        return mask_by_hint(value, parameters[0])
-    if origin in (Union, UnionType):
-        for member in parameters:
-            value = mask_by_hint(value, member)
-        return value
-    if not isinstance(origin, type):  # `type X = ...` or NewType
-        return mask_by_hint(value, getattr(origin, "__value__", getattr(origin, "__supertype__", Any)))
-    if issubclass(origin, (Secret, SecretStr, SecretBytes)):
+    if any(shape.is_secret for shape in shapes):
         return MASK
-    if issubclass(origin, RootModel):
-        return mask_by_hint(value, origin.model_fields["root"].annotation)
-    fields = _field_hints(origin)
     if isinstance(value, dict):
-        default = parameters[-1] if parameters else Any
-        return {name: mask_by_hint(item, fields.get(name, default)) for name, item in value.items()}
+        return {
+            name: _mask_by_shapes(item, list_shapes(shape.get_value_hint(name) for shape in shapes))
+            for name, item in value.items()
+        }
     if isinstance(value, list):
-        hints = [each for each in parameters if each is not ...] or [*fields.values()] or [Any]
-        return [mask_by_hint(item, hints[min(index, len(hints) - 1)]) for index, item in enumerate(value)]
+        last = max(len(shape.items) for shape in shapes) - 1
+        inner = [list_shapes(shape.get_item_hint(index) for shape in shapes) for index in range(last + 1)]
+        return [_mask_by_shapes(item, inner[min(index, last)]) for index, item in enumerate(value)]
     # A scalar in place of a container of secrets is an invalid payload, and probably still a secret.
-    return mask_by_hint(value, parameters[-1]) if parameters else value
-
-
-def _field_hints(cls: type) -> dict[str, Any]:
-    """Return the hints of a model, dataclass, TypedDict or NamedTuple, by field name and alias."""
-    if issubclass(cls, BaseModel):
-        hints: dict[str, Any] = {}
-        for name, field in cls.model_fields.items():
-            choices = getattr(field.validation_alias, "choices", [field.validation_alias])
-            aliases = (name, field.alias, field.serialization_alias, *choices)
-            hints |= {alias: field.annotation for alias in aliases if isinstance(alias, str)}
-        return hints
-    if not (dataclasses.is_dataclass(cls) or issubclass(cls, (dict, tuple))):
-        return {}
-    try:
-        return get_type_hints(cls)
-    except NameError, TypeError:
-        return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
+    inner_shapes = list_shapes((shape.default for shape in shapes), with_contents=True)
+    return MASK if any(shape.is_secret for shape in inner_shapes) else value
 
 
 def mask_by_signature(view: Mapping[str, Any], signature: inspect.Signature, skip: int = 0) -> dict[str, Any]:
@@ -460,7 +433,7 @@ def _field_defaults(hints: Iterable[Any], seen: set[type]) -> Iterator[tuple[str
             with suppress(ValueError, PydanticSerializationError):  # no default, or not serialisable
                 if field.repr:
                     yield getattr(field, "alias", None) or name, to_jsonable_python(field.default)
-        yield from _field_defaults(_field_hints(hint).values(), seen)
+        yield from _field_defaults(get_field_hints(hint).values(), seen)
 
 
 def _occurs(text: str, shown: str) -> bool:

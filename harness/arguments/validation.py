@@ -462,14 +462,16 @@ def _has_model(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
     return any(isinstance(value, pydantic.BaseModel) for value in (*args, *kwargs.values()))
 
 
-def _has_attached(hint: Any) -> bool:
+def _has_attached(hint: Any, aliases: tuple[Any, ...] = ()) -> bool:
     """Return whether a resolved hint is `Attached`, or has one among its type arguments at any depth."""
     kind = typing.get_origin(hint) or hint
     if isinstance(kind, type) and issubclass(kind, Attached):
         return True
+    if isinstance(kind, typing.TypeAliasType) and kind not in aliases:  # it may be recursive
+        return _has_attached(hints.expand_alias(hint), (*aliases, kind))
     # A parametrized pydantic model is a class of its own, of which `get_args` knows nothing.
     model_arguments = getattr(hint, "__pydantic_generic_metadata__", {}).get("args", ())
-    return any(map(_has_attached, typing.get_args(hint) or model_arguments))
+    return any(_has_attached(each, aliases) for each in typing.get_args(hint) or model_arguments)
 
 
 def _is_unpacked(parameter: inspect.Parameter) -> bool:
@@ -533,7 +535,7 @@ def _instance(hint: Any, objects: tuple[type, ...]) -> Any:
 def _key(hint: Any, injected: Mapping[type, str]) -> str | None:
     """Return the key of the value to inject for `hint`, or None for a sent parameter."""
     if typing.get_origin(hint) is typing.Annotated:
-        hint = typing.get_args(hint)[0]
+        hint = hints.expand_alias(typing.get_args(hint)[0])
     if not isinstance(hint, type):
         return None
     kind = getattr(hint, "sync_session_class", hint)  # an AsyncSession stands for the Session that it wraps

@@ -12,6 +12,8 @@ from harness import Attached, Harness
 
 T = TypeVar("T")
 CONTENT = b"a statement"
+type Pdf = Attached[bytes]
+type Tree[Leaf] = Leaf | list[Tree[Leaf]]
 
 
 class Box(BaseModel, Generic[T]):
@@ -44,6 +46,9 @@ def same(value: Any) -> Any:
     [
         (Attached[bytes], same, same),
         (Attached, same, same),
+        (Pdf, same, same),
+        (list[Pdf], lambda one: [one], lambda many: many[0]),
+        (Tree[Pdf], same, same),
         ("Attached[bytes]", same, same),
         ("Attached[bytes] | None", same, same),
         (Optional["Attached[bytes]"], same, same),

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Annotated
+from typing import Annotated, NamedTuple, TypeVar
 from uuid import UUID
 
 import pytest
@@ -139,6 +139,28 @@ class Account:
     logins: list[Login]
 
 
+@dataclass
+class Box[T]:
+    label: str
+    item: T
+
+
+class SecretBox(Box[SecretStr]):
+    pass
+
+
+class Pair[A, B](NamedTuple):
+    second: B
+    first: A
+
+
+type Many[T] = list[T]
+type Maybe[T] = T | None
+type Tree[T] = dict[str, Tree[T]] | list[Tree[T]] | T
+type Unresolved = list[SecretToken]  # noqa: F821
+DEEP = json.loads("[" * 60 + "1" + "]" * 60)
+
+
 @pytest.mark.parametrize(
     ("hint", "value", "masked"),
     [
@@ -148,6 +170,17 @@ class Account:
         (tuple[str, SecretStr], ["a", "s"], ["a", MASK]),
         (Account, {"logins": [{"user": "a", "pw": "s"}]}, {"logins": [{"user": "a", "pw": MASK}]}),
         (list[int], [1], [1]),
+        (list[SecretStr], "s", MASK),
+        (Many[SecretStr], ["s"], [MASK]),
+        (Many[str], ["a"], ["a"]),
+        (Maybe[Maybe[SecretStr]], "s", MASK),
+        (Box[SecretStr], {"label": "a", "item": "s"}, {"label": "a", "item": MASK}),
+        (SecretBox, {"label": "a", "item": "s"}, {"label": "a", "item": MASK}),
+        (Pair[SecretStr, str], ["a", "s"], ["a", MASK]),
+        (TypeVar("Key", bound=SecretStr), "s", MASK),
+        (Tree[Login], {"a": [{"user": "a", "pw": "s"}]}, {"a": [{"user": "a", "pw": MASK}]}),
+        (Tree[int], DEEP, DEEP),
+        (Unresolved, ["s"], MASK),
     ],
 )
 def test_nested_secret_hints(hint, value, masked):
