@@ -110,6 +110,17 @@ def test_eager_chain_gives_its_id_to_last_step(app: Celery, credit: Any, rows: C
     assert [row.n for row in rows("effects")] == [1, 2]
 
 
+def test_eager_job_may_send_a_canvas_that_writes(app: Celery, credit: Any, rows: Callable[[str], list[Any]]) -> None:
+    app.conf.task_always_eager = True
+
+    @Harness.of(app).job(shared=False)
+    def credit_twice() -> None:
+        chain(credit.si(n=1), credit.si(n=2)).delay()
+
+    credit_twice.delay().get()
+    assert [row.n for row in rows("effects")] == [1, 2]
+
+
 def test_eager_map_runs_each_item_once(app: Celery, credit: Any, rows: Callable[[str], list[Any]]) -> None:
     app.conf.task_always_eager = True
     assert credit.map([1, 2]).apply_async(task_id="outer").get() == [2, 4]

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import tenacity
 import wrapt
-from celery import Celery, Task, group
+from celery import Celery, Task, current_task, group
 from celery.exceptions import Ignore
 from pydantic import BaseModel
 from sqlalchemy import create_engine, event, insert, make_url, text
@@ -677,9 +677,14 @@ async def apply_and_retry(store, call, apply):
     fail_first_attempt(call)
 
 
-def apply_outside(job):
+@harness.job(name="middle")
+def middle(key: str):
+    return applied.apply((key, POST)).failed()
+
+
+def apply_outside(job, is_nested=False):
     with job.outside_transaction():
-        applied.apply((job.id, POST))
+        middle.apply((job.id,)) if is_nested else applied.apply((job.id, POST))
 
 
 for name, apply in {
@@ -687,6 +692,11 @@ for name, apply in {
     "sender": lambda job: applied.apply((job.id, "send")).failed(),
     "writing_function": lambda job: applied.apply((job.id, "SELECT add_row('{}')")).failed(),
     "writing_group": lambda job: group(applied.s(job.id, POST)).apply().failed(),
+    "writing_map": lambda job: applied.starmap([(job.id, POST)]).apply().failed(),
+    "writer_with_headers": lambda job: applied.apply((job.id, POST), headers=current_task.request.headers).failed(),
+    "writer_through_another": lambda job: middle.apply((job.id,)).failed(),
+    "map_with_id": lambda job: applied.starmap([(job.id, POST)]).apply(task_id=f"{job.id}-applied"),
+    "writer_through_another_outside": lambda job: apply_outside(job, is_nested=True),
     "reader": lambda job: applied.apply((job.id, "SELECT '{}'")),
     "writer_with_id": lambda job: applied.apply((job.id, POST), task_id=f"{job.id}-applied"),
     "writer_outside": apply_outside,

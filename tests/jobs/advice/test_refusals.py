@@ -291,7 +291,8 @@ def test_unread_failure_of_an_applied_job_fails_its_caller(site, name):
     assert_dead(site, name, "permanent", "invoice.apply()")
 
 
-APPLIED = "applies_writer applies_writing_function applies_writing_group"
+APPLIED = """applies_writer applies_writing_function applies_writing_group applies_writing_map
+    applies_writer_with_headers applies_writer_through_another"""
 
 
 @on("asyncpg", "url")
@@ -308,7 +309,16 @@ def test_applied_job_that_joins_its_callers_transaction_writes_once(site, name):
 
 
 @on("asyncpg", "url")
-@pytest.mark.parametrize(("name", "posts"), [("reader", 0), ("writer_with_id", 1), ("writer_outside", 2)])
+@pytest.mark.parametrize(
+    ("name", "posts"),
+    [
+        ("reader", 0),
+        ("writer_with_id", 1),
+        ("map_with_id", 1),
+        ("writer_outside", 2),
+        ("writer_through_another_outside", 2),
+    ],
+)
 def test_applied_job_may_read_or_take_an_explicit_form(site, name, posts):
     assert_done(site, f"applies_{name}", ["posted"] * posts)
 
