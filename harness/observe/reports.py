@@ -138,8 +138,9 @@ def build_event(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outc
         case outcome.Expired():
             return outcome.JobExpired(**job)
         case Dead(reason, attempts, failure, dead_letter_id, job_id):
+            job["job_id"] = job_id or arrival.job_id
             event = JobDead(
-                **(job | ({"job_id": job_id} if job_id else {})),
+                **job,
                 attempt=attempts,
                 reason=reason,
                 dead_letter_id=dead_letter_id,

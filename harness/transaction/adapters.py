@@ -16,6 +16,7 @@ from harness.transaction.sqlalchemy.engine_adapter import EngineTransaction
 from harness.transaction.sqlalchemy.sessions_adapter import SessionsTransaction, intercept_checkouts
 from harness.transaction.transaction import JobTransaction
 from harness.transaction.types import TransactionOptions
+lazy from harness.transaction.sqlalchemy.async_adapter import AsyncTransaction
 
 
 class Adapters:
@@ -91,8 +92,6 @@ class Adapters:
         if source is not None and not source.bind.dialect.is_async:
             return SessionsTransaction(source, database, options)
         if source is not None and is_async:
-            from harness.transaction.sqlalchemy.async_adapter import AsyncTransaction
-
             return AsyncTransaction(source, database, options)
         if options.defer_commits:
             return SessionsTransaction(self._get_own_source(database), database, options)

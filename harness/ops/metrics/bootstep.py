@@ -12,6 +12,7 @@ from harness.runtime import Runtime
 from harness.worker.bootsteps import PUBLISH_EVERY, OuterStep, RelayStep, find_step
 from harness.worker.reporting.counters import EventCounter, Pipe, WorkerCounts
 from harness.worker.spawning.inheritance import Descriptor, is_spawning, on_spawn
+lazy from harness.worker.spawning.bootstep import SpawnStep
 
 log = logging.getLogger("harness")
 
@@ -42,8 +43,6 @@ class MetricsStep(OuterStep):
         assert poller is not None
         port = Port(self._harness, self._counts, poller.describe_outage)
         if is_spawning(worker):
-            from harness.worker.spawning.bootstep import SpawnStep
-
             port.has_refused_jobs = find_step(worker, SpawnStep).has_refused_jobs
         self._on_stop.callback(port.close)
         port.open()

@@ -25,6 +25,9 @@ from harness.ops.cli.terminal import (
     write_line,
 )
 from harness.ops.console.packages import find_missing
+lazy from harness.ops.alerts.stand_in import start_stand_in
+lazy from harness.ops.lost_runs import list_reaping_routines
+lazy from harness.ops.routines import start_routines
 
 PORT = 8100
 
@@ -51,10 +54,7 @@ def console(ctx: click.Context, host: str, port: int) -> None:
         return
     if missing := find_missing():
         fail(f"The console requires packages that are not installed: pip install {shlex.join(missing)}")
-    from harness.ops.alerts.stand_in import start_stand_in
     from harness.ops.console.serve import serve  # requires the extra
-    from harness.ops.lost_runs import list_reaping_routines
-    from harness.ops.routines import start_routines
 
     current_admin().tokens.find()  # fails early if the tables are missing
     harness = current_harness()
