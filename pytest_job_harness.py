@@ -14,12 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-lazy from harness.dev.environment import get_harness
-lazy from harness.testing.application import create_session, open_test_engine, uses_django
-lazy from harness.testing.jobs import Jobs
-lazy from harness.testing.servers import Servers
-lazy from harness.testing.worker import Worker
-
 if TYPE_CHECKING:
     from celery import Celery
     from sqlalchemy import Connection
@@ -27,6 +21,9 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from harness import Harness
+    from harness.testing.jobs import Jobs
+    from harness.testing.servers import Servers
+    from harness.testing.worker import Worker
 
 _WORKERS = pytest.StashKey[list[Any]]()
 _LINES = 100
@@ -104,6 +101,8 @@ def harness_app(pytestconfig: pytest.Config) -> str | Celery | Harness:
 @pytest.fixture(scope="session")
 def harness_servers() -> Iterator[Servers]:
     """Embedded servers that start on demand and stop at the end of the test session."""
+    from harness.testing.servers import Servers
+
     with Servers() as servers:
         yield servers
 
@@ -129,6 +128,9 @@ def harness_connection(
     request: pytest.FixtureRequest, harness_app: str | Celery | Harness, harness_database_url: str
 ) -> Iterator[Connection]:
     """A connection in a transaction that is rolled back after the test."""
+    from harness.dev.environment import get_harness
+    from harness.testing.application import open_test_engine
+
     with (
         open_test_engine(
             get_harness(harness_app), harness_database_url, request.function, request.fixturenames
@@ -143,6 +145,9 @@ def harness_connection(
 @pytest.fixture
 def harness_session(harness_app: str | Celery | Harness, harness_connection: Connection) -> Iterator[Session]:
     """A session on `harness_connection`. Its `commit()` only releases a savepoint, so tested code may call it."""
+    from harness.dev.environment import get_harness
+    from harness.testing.application import create_session
+
     with create_session(get_harness(harness_app), harness_connection) as session:
         yield session
 
@@ -150,6 +155,10 @@ def harness_session(harness_app: str | Celery | Harness, harness_connection: Con
 @pytest.fixture
 def harness_jobs(harness_app: str | Celery | Harness, harness_session: Session) -> Iterator[Jobs]:
     """A `Jobs` helper that runs jobs in the test's transaction and captures sent messages."""
+    from harness.dev.environment import get_harness
+    from harness.testing.application import uses_django
+    from harness.testing.jobs import Jobs
+
     with Jobs(harness_app, None if uses_django(get_harness(harness_app)) else harness_session) as jobs:
         yield jobs
 
@@ -170,6 +179,9 @@ def harness_start_worker(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Callable[..., Worker]]:
     """A function that takes `harness.testing.Worker` options and starts a worker, which stops after the test."""
+    from harness.dev.environment import get_harness
+    from harness.testing.worker import Worker
+
     if "harness_jobs" in request.fixturenames:
         raise pytest.UsageError("harness_jobs intercepts all messages, so a test cannot also use a real worker.")
     if not isinstance(harness_app, str):
