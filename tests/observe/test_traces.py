@@ -12,6 +12,7 @@ from harness.maintenance.replay import replay
 from harness.outcomes.outcome import Events
 from harness.store.store import Store
 from tests.rigs.apps.recorded_hooks import read_hook_calls
+from tests.rigs.sentry import MAJOR
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -29,8 +30,9 @@ class Run(NamedTuple):
     process: str
 
 
-FAILED = Run("ERROR", ["ValueError"], None, "internal_error", "internal_error")
-RETRIED = Run("UNSET", [], "ValueError('try 1 failed')", "aborted", "internal_error")
+ERROR = "internal_error" if MAJOR < 3 else "error"
+FAILED = Run("ERROR", ["ValueError"], None, ERROR, ERROR)
+RETRIED = Run("UNSET", [], "ValueError('try 1 failed')", *(("aborted", ERROR) if MAJOR < 3 else ("ok", "ok")))
 DONE = Run("UNSET", [], None, "ok", "ok")
 #: Task, arguments, and its attempts.
 WAYS: dict[str, tuple[str, dict[str, Any], list[Run]]] = {
@@ -63,7 +65,7 @@ def test_spans_match_plain_task(
     for job_id, (*_, expected) in WAYS.items():
         assert runs(told_to, job_id, len(expected)) == expected, job_id
     (invalid,) = runs(told_to, "invalid", 1)
-    assert (invalid.status, len(invalid.exceptions), invalid.transaction) == ("ERROR", 1, "internal_error")
+    assert (invalid.status, len(invalid.exceptions), invalid.transaction) == ("ERROR", 1, ERROR)
     # `_run` checks that callbacks and replays stay in the same trace.
     after = sender.signature("credit", task_id="after", immutable=True)
     sender.send_task("credit", task_id="before", headers=headers, link=after)
@@ -90,11 +92,11 @@ def runs(file: Path, job_id: str, count: int) -> list[Run]:
 def _run(span: dict[str, Any], event: dict[str, Any]) -> Run:
     assert span["context"]["trace_id"] == f"0x{TRACE}", "all attempts are in the sender's trace"
     reason = span["attributes"].get("celery.retry.reason")
-    (process,) = [each for each in event["spans"] if each["op"] == "queue.process"]
+    (process,) = event["calls"]
     return Run(
         span["status"]["status_code"],
         [each["attributes"]["exception.type"] for each in span["events"]],
         reason and reason.partition(": ")[2],
-        event["contexts"]["trace"]["status"],
-        process.get("status", "ok"),
+        event["status"],
+        process,
     )

@@ -16,6 +16,7 @@ from tenacity import stop_after_attempt, wait_none
 
 from harness import Harness, Job, Policy
 from tests.rigs.apps.recorded_hooks import ONCE, write
+from tests.rigs.sentry import watch_runs
 
 
 def install(app: Celery, harness: Harness) -> None:
@@ -24,7 +25,7 @@ def install(app: Celery, harness: Harness) -> None:
     provider.add_span_processor(SimpleSpanProcessor(_Spans()))
     trace.set_tracer_provider(provider)
     CeleryInstrumentor().instrument()
-    sentry_sdk.init("http://key@127.0.0.1:9/1", transport=_Sentry, traces_sample_rate=1.0)
+    sentry_sdk.init("http://key@127.0.0.1:9/1", transport=_Sentry, traces_sample_rate=1.0, **watch_runs(_write_run))
 
     @app.task(name="plain_fails")
     def plain_fails() -> None:
@@ -56,5 +57,7 @@ class _Sentry(Transport):
     def capture_envelope(self, envelope: Envelope) -> None:
         if (event := envelope.get_event()) is not None:
             write("event", id=event.get("tags", {}).get("job_id"))
-        if (event := envelope.get_transaction_event()) is not None:
-            write("transaction", id=event.get("tags", {}).get("celery_task_id"), transaction=event)
+
+
+def _write_run(run: dict[str, Any]) -> None:
+    write("transaction", id=run["id"], transaction=run)

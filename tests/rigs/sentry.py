@@ -1,5 +1,6 @@
 """Read what sentry-sdk 2 and 3 send. Version 3 streams spans, and version 2 sends them in a transaction."""
 
+from collections.abc import Callable
 from typing import Any
 
 import sentry_sdk
@@ -21,6 +22,32 @@ class Recorder(sentry_sdk.Transport):
             self.on_event(event)
         for span in read_spans(envelope):
             self.on_span(span)
+
+
+def watch_runs(on_run: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+    """Return the options with which a client reports a task's run as soon as its root span ends.
+
+    A run has the task's `id`, the root's `name`, `status` and `data`, and the status of each call in `calls`.
+    """
+    calls: list[Any] = []
+
+    def see_span(span: Any, _: Any) -> Any:
+        if span["is_segment"]:
+            task_id = calls[0]["attributes"].get("messaging.message.id") if calls else None
+            run = {"id": task_id, "name": span["name"], "status": span["status"], "data": span["attributes"]}
+            on_run(run | {"calls": [each["status"] for each in calls]})
+            calls.clear()
+        elif span["attributes"].get("sentry.op") == "queue.process":
+            calls.append(span)
+        return span
+
+    def see_transaction(event: Any, _: Any) -> Any:
+        tags, status = event.get("tags", {}), event["contexts"]["trace"].get("status")
+        run = {"id": tags.get("celery_task_id"), "name": event["transaction"], "status": status, "data": tags}
+        on_run(run | {"calls": [each.get("status", "ok") for each in event["spans"] if each["op"] == "queue.process"]})
+        return event
+
+    return {"before_send_transaction": see_transaction} if MAJOR < 3 else {"before_send_span": see_span}
 
 
 def read_spans(envelope: Any) -> list[dict[str, Any]]:

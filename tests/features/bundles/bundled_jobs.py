@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 from harness import Batch, Job, Permanent
 from tests.rigs.apps.production import note
 from tests.rigs.apps.standard import effect, harness, once
+from tests.rigs.sentry import MAJOR
 
 
 def work(session: Session, job: Job, action: str) -> str | None:
@@ -50,6 +51,8 @@ def validates_slowly(session: Session, job: Job, seconds: Annotated[float, After
 @harness.job(name="instrumented", policy=once, together=20)
 def instrumented(session: Session, job: Job, action: str) -> None:
     sentry_sdk.set_tag(f"own-{action}", "yes")
+    if MAJOR >= 3:  # whose spans have no tags
+        sentry_sdk.set_attribute(f"own-{action}", "yes")
     sentry_sdk.add_breadcrumb(category="own", message=action)
     event.listen(session, "after_commit", lambda _: note(current_task.request.id, "after commit"))
     work(session, job, action)

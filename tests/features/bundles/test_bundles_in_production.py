@@ -131,9 +131,9 @@ def test_sentry_gets_each_jobs_own_tags_from_a_shared_transaction(rig):
     ids = rig.run(("instrumented", "a"), ("instrumented", "b"))
     assert len(rig.count(ids, "transaction")) == 1
     for job_id, own in zip(ids, ("own-a", "own-b"), strict=True):
-        [event] = rig.seen(f"sentry {job_id}")
-        assert (event["transaction"], event["contexts"]["trace"]["status"]) == ("instrumented", "ok")
-        assert [tag for tag in event["tags"] if tag.startswith("own")] == [own]
+        [run] = rig.seen(f"sentry {job_id}")
+        assert (run["name"], run["status"]) == ("instrumented", "ok")
+        assert [tag for tag in run["data"] if tag.startswith("own")] == [own]
 
 
 def test_sentry_error_from_a_shared_transaction_has_the_jobs_own_breadcrumbs(rig):

@@ -8,9 +8,9 @@ import json
 import sentry_sdk
 from celery import signals
 from sentry_sdk.integrations.celery import CeleryIntegration
-from sentry_sdk.transport import Transport
 
 from tests.rigs.apps.standard import app
+from tests.rigs.sentry import Recorder, watch_runs
 
 
 def note(job_id, what):
@@ -19,12 +19,16 @@ def note(job_id, what):
             journal.write(json.dumps([job_id, what]) + "\n")
 
 
-class JournalTransport(Transport):
-    def capture_envelope(self, envelope):
-        for event in (item.payload.json for item in envelope.items if item.type in ("event", "transaction")):
-            job_id = event.get("tags", {}).get("celery_task_id")
-            note(job_id, f"sentry {event.get('type', 'error')}")
-            note(f"sentry {job_id}", event)
+class JournalTransport(Recorder):
+    def on_event(self, event):
+        job_id = event.get("tags", {}).get("celery_task_id")
+        note(job_id, "sentry error")
+        note(f"sentry {job_id}", event)
+
+
+def note_run(run):
+    note(run["id"], "sentry transaction")
+    note(f"sentry {run['id']}", run)
 
 
 sentry_sdk.init(
@@ -34,6 +38,7 @@ sentry_sdk.init(
     traces_sample_rate=1.0 if app.conf.get("test_journal") else None,
     integrations=[CeleryIntegration()],
     auto_enabling_integrations=False,
+    **watch_runs(note_run),
 )
 
 
