@@ -12,6 +12,7 @@ from typing import Any
 
 from harness.dev.process import ProcessTree
 from harness.dev.server import Service
+from tests.rigs.urls import read_url
 from tests.rigs.workers import ROOT
 
 RULES = ROOT / "deploy" / "prometheus" / "rules.yml"
@@ -66,7 +67,4 @@ class Prometheus(Service):
         return {sample["metric"]["alertname"] for sample in self.query('ALERTS{alertstate="firing"}')}
 
     def _get(self, path: str) -> bytes:
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(self.url + path, timeout=10) as answer:
-            body: bytes = answer.read()
-        return body
+        return read_url(self.url + path, timeout=10)

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 
 from harness.dev.process import ProcessTree, ServiceError, format_log_tail, free_port
 from harness.dev.server import Service
+from tests.rigs.urls import read_url
 
 INSTALL_HINT = "rabbitmq-server is not installed (apt-get install rabbitmq-server)"
 
@@ -110,9 +111,7 @@ class RabbitMQ(Service):
             data=None if body is None else json.dumps(body).encode(),
             headers={"Authorization": f"Basic {secret}"},
         )
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(request, timeout=20) as response:
-            text = response.read()
+        text = read_url(request)
         return json.loads(text) if text else None
 
     def stop(self, timeout: float = 30.0) -> None:

@@ -25,6 +25,7 @@ from harness.schema.revisions import newest_revision
 from tests.project.deploy.composed import COMPOSE, SERVICES, Stack
 from tests.rigs.forked import celery
 from tests.rigs.servers import Databases, Servers, run_sql
+from tests.rigs.urls import read_url
 from tests.rigs.workers import ROOT, until
 
 ACCOUNT = "octocat/hello-world"
@@ -105,12 +106,11 @@ def test_compose_services_work_together(stack: Stack) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
     def flower_lists_job() -> bool:
-        with opener.open(flower, timeout=20) as answer:
-            return b"github_ledger.book_activity" in answer.read()
+        return b"github_ledger.book_activity" in read_url(flower)
 
     until(flower_lists_job, SLOW)
     with pytest.raises(HTTPError, match="401"):
-        opener.open(f"http://127.0.0.1:{stack.port}/api/tasks", timeout=20)
+        read_url(f"http://127.0.0.1:{stack.port}/api/tasks")
 
     # The sizing from docs/howto/deploy.md: one connection per worker process, two for the relay and one for beat.
     others = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"

@@ -24,6 +24,7 @@ from tests.dev.running import Dev
 from tests.rigs.browser import Browser
 from tests.rigs.forked import Forked, celery
 from tests.rigs.servers import Servers
+from tests.rigs.urls import read_url
 from tests.rigs.workers import ROOT, State, until
 
 APP = "tests.worker.flower.app"
@@ -69,9 +70,7 @@ class Site:
         """Return Flower's response body, or raise HTTPError."""
         request = urllib.request.Request(f"{self.url}/{path}", method=method)
         request.add_header("Authorization", "Basic " + base64.b64encode(":".join(self.login).encode()).decode())
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(request, timeout=20) as answer:
-            return str(answer.read().decode())
+        return read_url(request).decode()
 
     def _asked(self, path: str) -> dict[str, Any]:
         try:
