@@ -137,8 +137,9 @@ def _signature(cls: Any, name: str) -> str:
 
 
 def _functions(cls: type) -> list[str]:
-    """Return the names of the functions that `cls` defines, without the hook that Python adds to protocols."""
-    return [name for name, value in vars(cls).items() if inspect.isfunction(value) and name != "__subclasshook__"]
+    """Return the names of the functions that `cls` defines, without those that Python adds."""
+    added = ("__subclasshook__", "__annotate_func__")
+    return [name for name, value in vars(cls).items() if inspect.isfunction(value) and name not in added]
 
 
 def test_batched_acks_match_py_amqp_frames() -> None:

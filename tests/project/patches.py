@@ -228,12 +228,11 @@ INSPECTIONS = (
 #: The other private names that the harness reads, calls or sets, by library. Workers do not verify them.
 OTHER_NAMES = {
     "Python": (
-        "_current_frames _exit _exit_callbacks _get_running_loop _getframe _handlerList _is_owned _loop _module_locks "
-        "_ready"
+        "_current_frames _exit _exit_callbacks _get_running_loop _getframe _handlerList _is_owned _module_locks _ready"
     ),
     "Celery": (
         "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "
-        "_chord_zset _dump_pydantic_arguments _fileno_to_outq _finalize_mutex _fixups _flush_events _get_active_apps "
+        "_dump_pydantic_arguments _fileno_to_outq _finalize_mutex _fixups _flush_events _get_active_apps "
         "_get_current_object "
         "_get_custom_headers _get_exec_options _get_result_meta _limit_task _live_receivers _local _log_error "
         "_maximum_prefetch_restored _payload _pending _pool _pool_map _producer_pool _quick_acquire _quick_release "
@@ -241,13 +240,12 @@ OTHER_NAMES = {
         "_update_prefetch_count"
     ),
     "billiard": (
-        "_accepted _cache _is_alive _job _should_have_exited _soft_timeout _target _timeout _worker_pid _write_to "
-        "_writer"
+        "_accepted _cache _job _should_have_exited _soft_timeout _target _timeout _worker_pid _write_to _writer"
     ),
     "kombu": (
-        "_active_queues _active_tags _brpop_sent_at _callbacks _chan_to_sock _channels _closing _decoded_cache "
+        "_active_queues _active_tags _brpop_sent_at _callbacks _channels _closing _decoded_cache "
         "_decoders _encoders _fd_to_chan _get_message_priority _in_poll _inplace_augment_message _lookup "
-        "_next_delivery_tag _q_for_pri _queue _queue_cycle _reraise_as_library_errors _transport _waiting"
+        "_next_delivery_tag _q_for_pri _queue_cycle _reraise_as_library_errors _transport _waiting"
     ),
     "asyncio": "_callbacks _log_traceback",
     "wrapt": "_self_parent _self_wrapper",

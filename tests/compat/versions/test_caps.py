@@ -39,4 +39,4 @@ def test_each_major_version_of_sentry_is_allowed_and_has_a_lane():
     [required] = [each for each in read_runtime_requirements() if each.name == "sentry-sdk"]
     pins = {pin.partition("==")[2] for lane in LANES.values() for pin in lane.pins if pin.startswith("sentry-sdk")}
     assert pins == {"2.41", "2.*", "3.*"}
-    assert all(pin.removesuffix(".*") in required.specifier for pin in pins)
+    assert all(pin.replace("*", "999") in required.specifier for pin in pins)

@@ -1,8 +1,8 @@
 """Failures that strain a worker leave dead letters too: bursts, fatal tasks and messages that a pool rejects."""
 
 import json
+import pickle
 import re
-import sys
 
 import pytest
 from sqlalchemy import text
@@ -18,9 +18,6 @@ WAITING = """
     SELECT FROM pg_locks JOIN pg_database d ON d.oid = database
     WHERE d.datname = current_database() AND relation = 'core.dead_letters'::regclass AND NOT granted
 """
-needs_shallow_pickle = pytest.mark.skipif(
-    sys.version_info >= (3, 12), reason="Python's recursion limit applies to pickle only up to 3.11"
-)
 
 
 @pytest.fixture(params=[pytest.param("redis", marks=pytest.mark.redis), "postgresql"])
@@ -124,18 +121,28 @@ def test_copy_is_stored_before_the_postgresql_transport_deletes_the_message(data
         assert copies == ["1"] or worker.has_logged("Tracking cannot write")
 
 
-@needs_shallow_pickle
+def find_unpicklable_depth():
+    """Return a depth that JSON decodes and pickle cannot encode. Both depend on the size of the stack."""
+    for depth in range(5000, 1_000_000, 5000):
+        value = json.loads(nest(depth))
+        try:
+            pickle.dumps(value)
+        except RecursionError:
+            return depth + 5000
+
+
 def test_arguments_that_cannot_be_pickled_leave_dead_letters_and_free_their_slots(shop):
-    cases = {f"{task}-{depth}": (task, depth) for task in ("early", "late", "untracked") for depth in (520, 900)}
-    for task_id, (task, depth) in cases.items():
-        send_body(shop, task_id, task, f"[[{nest(depth)}], {{}}, null]")
-    send_body(shop, "scheduled", "early", f"[[{nest(600)}], {{}}, null]", eta="2020-01-01T00:00:00+00:00")
+    body = f"[[{nest(find_unpicklable_depth())}], {{}}, null]"
+    cases = {f"{task}-{number}": task for task in ("early", "late", "untracked") for number in (1, 2)}
+    for task_id, task in cases.items():
+        send_body(shop, task_id, task, body)
+    send_body(shop, "scheduled", "early", body, eta="2020-01-01T00:00:00+00:00")
     worker = shop.start(concurrency=1)
     for task_id in (*cases, "scheduled"):
         assert shop.dead_letter(task_id).error_type == "RecursionError"
     until(shop.send("next").successful, 60)
     until(lambda: not shop.running())
-    assert shop.client.AsyncResult("early-520").failed()
+    assert shop.client.AsyncResult("early-1").failed()
     assert count_letters(shop) == len(cases) + 1
     worker.terminate()
     until(lambda: not worker.alive, 60)
@@ -152,14 +159,11 @@ def test_malformed_message_leaves_a_dead_letter_on_an_in_process_pool(shop, pool
     until(lambda: not shop.running())
 
 
-@pytest.mark.parametrize(
-    ("pool", "error"),
-    [("prefork", "RecursionError" if sys.version_info < (3, 12) else "ValueError"), ("solo", "ValueError")],
-)
-def test_deeply_nested_header_does_not_stop_tracking(redis_url, database, tmp_path, pool, error):
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_deeply_nested_header_does_not_stop_tracking(redis_url, database, tmp_path, pool):
     with Shop(redis_url, database, tmp_path) as shop:
         shop.start(pool)
         send_body(shop, "header", "early", '[["raise"], {}, null]', deep=json.loads(nest(600)))
         shop.send("next", "raise")
-        assert shop.dead_letter("header").error_type == error
+        assert shop.dead_letter("header").error_type == "ValueError"
         assert shop.dead_letter("next").error_type == "ValueError"

@@ -28,7 +28,8 @@ def _json_type(kind: type, name: str) -> Parsed:
         try:
             value = parse_json(text)
         except (ValueError, RecursionError) as error:
-            raise ValueError(f"{one_line(repr(text))} is not valid JSON: {error}.") from None
+            problem = "it is nested too deeply" if isinstance(error, RecursionError) else error
+            raise ValueError(f"{one_line(repr(text))} is not valid JSON: {problem}.") from None
         if not isinstance(value, kind):
             raise ValueError(f"{one_line(repr(text))} is not a JSON {name}.")
         return value

@@ -30,7 +30,7 @@ def test_enqueue_creates_job(shell: Shell, place: Place) -> None:
         (("pay",), 1, "account"),
         (("pay", "--kwargs", "[]"), 2, "not a JSON object"),
         (("pay", "--args", "{"), 2, "not valid JSON"),
-        (("pay", "--args", "[" * 100_000), 2, "not valid JSON: maximum recursion depth"),
+        (("pay", "--args", "[" * 100_000), 2, "not valid JSON: it is nested too deeply"),
         (("pay", "--args", "[7]", "--eta", "soon"), 2, "ISO 8601"),
         (("pay", "--args", "[7]", "--eta", "2040-01-31T09:00:00"), 1, "time zone"),
         (("pay", "--args", "[7]", "--delay", "1h", "--eta", "2040-01-31T09:00:00Z"), 1, "Pass only one"),
