@@ -129,6 +129,7 @@ def find_unpicklable_depth():
             pickle.dumps(value)
         except RecursionError:
             return depth + 5000
+    raise AssertionError("pickle has encoded every depth")
 
 
 def test_arguments_that_cannot_be_pickled_leave_dead_letters_and_free_their_slots(shop):
