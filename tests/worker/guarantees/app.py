@@ -57,7 +57,7 @@ def inner(session: Session, job_id: str):
 
 @harness.job(name="nests")
 def nests(session: Session, job: Job, note: str):
-    inner.apply((job.id,), throw=True)
+    inner.apply((job.id,), task_id=f"{job.id}-inner", throw=True)
     with harness.database.engine.connect() as connection:
         connection.scalar(text("SELECT nextval('calls')"))
     write(session, job.id, note)
