@@ -84,5 +84,5 @@ def install(app: Celery, harness: Harness) -> None:
     @harness.job(name="goes_around_in_a_job")
     def goes_around_in_a_job(session: Session, job: Job) -> None:
         noted(session, "called in a job")
-        noted.apply(("applied in a job",))
+        noted.apply(("applied in a job",), task_id=f"{job.id}-applied")
         raise Permanent("the first effect goes with this one's, the second stays")

@@ -40,7 +40,7 @@ def test_custom_classes_and_direct_calls_run_handler_once(
     assert replaced.get(timeout=30) == "replace"
     assert notes("noted") == ["call", "run", "apply", "replace"]
     assert state.fence(replaced.id) == "done"
-    # From a job, a direct call joins its transaction, and apply() commits independently.
+    # From a job, a direct call joins its transaction, and apply() with an ID commits independently.
     dead = sender.send_task("goes_around_in_a_job")
     until(lambda: state.letter(dead.id), 30, "a dead letter")
     assert notes("noted")[4:] == ["applied in a job"]
