@@ -1,5 +1,6 @@
 """The cases that read and change stored jobs. Their size is the number of dead letters, and of waiting jobs."""
 
+import logging
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -55,6 +56,7 @@ class Site:
         self.client.get(path).raise_for_status()
 
     def replay(self) -> None:
+        logging.getLogger("harness").setLevel(logging.ERROR)  # each replay would warn that no worker is running
         letters = self.harness.dead_letters()
         if not (found := letters.list(task=next(_tasks), limit=1000)):
             raise RuntimeError("There is no dead letter to replay.")
