@@ -409,14 +409,12 @@ def callbacks_read_a_global_in_another_module(job):
         on_commit(lambda: services.report_tenant())
 
 
-def report_state(order):
-    seen.append(order.state)
-
-
 def call_with_lazy_imports(function):
     """Call a function in a module of its own, whose lazy imports have not been carried out."""
-    module = {name: globals()[name] for name in ("__name__", "on_commit", "SimpleNamespace")}
-    exec("lazy from __main__ import report_state\nlazy import json\nlazy import missing_package", module)
+    module = {name: globals()[name] for name in ("__name__", "on_commit", "seen", "SimpleNamespace")}
+    helper = "tests.transaction.django.lazy_helper"
+    sys.modules.pop(helper, None)  # Python binds a name of a loaded module at once
+    exec(f"lazy from {helper} import read_state\nlazy import json\nlazy import missing_package", module)
     FunctionType(function.__code__, module)()
 
 
@@ -425,7 +423,7 @@ def callbacks_call_a_lazy_helper_in_a_loop(job):
     def program():
         order = SimpleNamespace()
         for order.state in ("paid", "shipped"):
-            on_commit(lambda: report_state(order))
+            on_commit(lambda: seen.append(read_state(order)))  # noqa: F821
 
     call_with_lazy_imports(program)
 
