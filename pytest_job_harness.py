@@ -110,11 +110,15 @@ def harness_servers() -> Iterator[Servers]:
 @pytest.fixture(scope="session")
 def harness_database_url(
     request: pytest.FixtureRequest, harness_app: str | Celery | Harness, harness_servers: Servers
-) -> str:
+) -> Iterator[str]:
     """The URL of Django's test database, the configured database, or else an embedded one."""
+    from harness.testing.application import reusing_connection
+
     if _has_django():
         request.getfixturevalue("django_db_setup")
-    return harness_servers.database_url(harness_app)
+    url = harness_servers.database_url(harness_app)
+    with reusing_connection(url):
+        yield url
 
 
 @pytest.fixture(scope="session")

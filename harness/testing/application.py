@@ -7,9 +7,9 @@ from itertools import count
 from types import CodeType
 from typing import Any
 
-from sqlalchemy import URL, Connection, Engine, create_engine
+from sqlalchemy import URL, Connection, Engine, create_engine, event
 from sqlalchemy.orm import Session, sessionmaker
-from sqlalchemy.pool import NullPool
+from sqlalchemy.pool import NullPool, PoolResetState
 
 from harness.app import Harness
 from harness.canvas.builtins import BUILTIN_JOBS
@@ -31,6 +31,8 @@ from harness.transaction.proxy import CHECK_CONSTRAINTS, SavepointProxy
 _RUNNING = frozenset(("run", "drain", "advance", "replay"))
 
 _positions = count(1)
+#: The engines of `reusing_connection` by URL.
+_reused: dict[str, Engine] = {}
 
 
 def uses_django(harness: Harness) -> bool:
@@ -72,6 +74,33 @@ def find_async_engine(harness: Harness) -> Engine | None:
 
 
 @contextmanager
+def reusing_connection(url: str) -> Iterator[None]:
+    """Let the tests inside the block use one connection in turn, because connecting takes longer than running a job.
+
+    Any other database gets a connection for each test, since the fixture that provides it may drop it afterwards.
+    """
+    engine = _reused[url] = create_engine(with_driver(url), pool_size=1, max_overflow=-1, pool_pre_ping=True)
+    event.listen(engine, "reset", _discard_session_state)
+    try:
+        yield
+    finally:
+        del _reused[url]
+        engine.dispose()
+
+
+def _discard_session_state(raw: Any, record: Any, state: PoolResetState) -> None:
+    """Remove what a rollback leaves, such as advisory locks and prepared statements."""
+    if state.terminate_only:
+        return
+    raw.rollback()
+    raw.autocommit = True
+    with raw.cursor() as cursor:
+        cursor.execute("DISCARD ALL")
+    raw.autocommit = False
+    record.info.clear()
+
+
+@contextmanager
 def open_test_engine(harness: Harness, url: str, test: Any, fixtures: Collection[str]) -> Iterator[Engine]:
     """Provide the engine for the transaction of the function `test`, with the async driver if that needs it."""
     if uses_django(harness):
@@ -83,6 +112,8 @@ def open_test_engine(harness: Harness, url: str, test: Any, fixtures: Collection
     if theirs and is_same and ("harness_async_session" in fixtures or _runs_async_job(harness, test)):
         with open_blocking_engine(theirs, harness.database) as engine:
             yield engine
+    elif url in _reused:
+        yield _reused[url].execution_options()  # a copy, so that a test's listeners end with it
     else:
         yield create_engine(target, poolclass=NullPool)
 
@@ -115,7 +146,8 @@ def joined_sessions(harness: Harness, database: Database) -> Iterator[None]:
         yield
         return
     engine = getattr(source.bind, "_proxied", source.bind)
-    engine.connect().close()  # initialises the dialect
+    if not hasattr(engine.dialect, "default_isolation_level"):
+        engine.connect().close()  # initialises the dialect
     try:
         with joined_engine(engine, database):
             yield

@@ -29,8 +29,6 @@ from harness.dev.environment import get_harness, has_database
 from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
 from harness.jobs.coroutines import as_current
-from harness.maintenance.replay import replay
-from harness.maintenance.sweep import ask_gate, gate_arguments, gate_context, gate_session
 from harness.outcomes.outcome import Deferred, Outcome
 from harness.outcomes.status import Progress
 from harness.runtime import is_job
@@ -45,9 +43,12 @@ from harness.testing.async_sessions import AsyncSessions
 from harness.testing.clock import Clock
 from harness.testing.diversion import Diversion
 from harness.testing.progress import RecordingStatuses
-from harness.testing.sent import WORKER, Sent, attribute, captured, decode_sent, dispatched
+from harness.testing.sent import WORKER, Sent, attribute, captured, decode_sent
 from harness.testing.transaction import SavepointDatabase
 from harness.worker.pool.child import CurrentDelivery
+lazy from harness.maintenance.replay import replay
+lazy from harness.maintenance.sweep import ask_gate, gate_arguments, gate_context, gate_session
+lazy from harness.testing.relayed import dispatched
 
 if TYPE_CHECKING:
     from harness.jobs.task import JobTask

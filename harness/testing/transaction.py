@@ -11,11 +11,15 @@ from typing import Any
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
+from sqlalchemy.util import LRUCache
 
 from harness.core.errors import UsageError
 from harness.db.database import Database
 from harness.testing.async_driver import BlockingConnection
 from harness.transaction.proxy import ConnectionProxy, SavepointProxy
+
+#: Each test has a new engine, which would compile the harness's statements again.
+_OPTIONS: dict[str, Any] = {"compiled_cache": LRUCache(500)}
 
 
 class SavepointDatabase(Database):
@@ -59,7 +63,8 @@ class SavepointDatabase(Database):
             )
         self.url = engine.url
         self.test_connection = raw
-        self.engine = Engine(NullPool(lambda: connect(), dialect=engine.dialect), engine.dialect, self.url)
+        pool = NullPool(lambda: connect(), dialect=engine.dialect)
+        self.engine = Engine(pool, engine.dialect, self.url, execution_options=_OPTIONS)
 
     def clone(self, *, pool_size: int = 1, connect_timeout: int = 5) -> Database:
         """Return another view of the test's transaction."""

@@ -21,7 +21,8 @@ from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.testing import jobs
 from harness.testing.clock import steady_jitter
 from harness.testing.jobs import Jobs
-from harness.testing.sent import decode_sent, dispatched
+from harness.testing.relayed import dispatched
+from harness.testing.sent import decode_sent
 from tests.testing.bank import notes, register_jobs
 
 

@@ -112,6 +112,44 @@ def test_plugin_works_in_a_separate_project(tmp_path: Path, database: str, redis
     assert run_sql(database, "SELECT job_id FROM core.processed_jobs ORDER BY 1") == [("dead",), ("real",)]
 
 
+IN_TURN = """\
+import sys
+
+import pytest
+from shop import buy
+from sqlalchemy import event, text
+
+seen = {"pids": set(), "listeners": set()}
+
+
+@pytest.mark.parametrize("turn", [1, 2])
+def test_turn(harness_jobs, harness_session, harness_connection, turn):
+    seen["listeners"].clear()
+    event.listen(harness_connection.engine, "before_cursor_execute", lambda *_: seen["listeners"].add(turn))
+    assert harness_connection.info.setdefault("turn", turn) == turn
+    locks = text("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
+    assert harness_session.scalar(locks) == 0
+    harness_session.execute(text("SELECT pg_advisory_lock(1)"))
+    harness_session.execute(text("PREPARE mine AS SELECT 1"))
+    harness_jobs.run(buy, job_id="fixed", n=turn)
+    assert harness_session.scalars(text("SELECT n FROM bought")).all() == [turn]
+    seen["pids"].add(harness_session.scalar(text("SELECT pg_backend_pid()")))
+    assert len(seen["pids"]) == 1
+    assert seen["listeners"] <= {turn}
+    assert not {"alembic", "harness.testing.worker"} & set(sys.modules)
+"""
+
+
+@pytest.mark.process
+def test_tests_share_a_connection_but_not_its_state(tmp_path: Path, database: str) -> None:
+    run_sql(database, "CREATE TABLE bought (n int)")
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "test_shop.py").write_text(IN_TURN)
+    (tmp_path / "pytest.ini").write_text(f"{INI}harness_app = shop:app\n")
+    out = run(tmp_path, HARNESS_DATABASE_URL=database, PYTHONPATH=str(ROOT))
+    assert "2 passed" in out, out
+
+
 WITHOUT_A_BROKER = """\
 import psutil
 from shop import buy
