@@ -6,13 +6,13 @@ from kombu import Producer
 from harness.brokers.messages import BrokerMessage
 from harness.brokers.publisher import OneByOne, Publisher, Sender
 from harness.store.inbox import InboxRow
-from harness.testing.sent import Recorder
+from harness.testing.sent import RecordingProducer
 
 
 def dispatched(app: Celery, row: InboxRow) -> BrokerMessage:
     """Return the message that the relay would publish for a row."""
     found: list[BrokerMessage] = []
-    _Relayed(app, Recorder(app, found.append))([row])
+    _Relayed(app, RecordingProducer(app, found.append))([row])
     return found[0]
 
 
