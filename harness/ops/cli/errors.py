@@ -17,7 +17,8 @@ from harness.db.errors import (
     sqlstate,
 )
 from harness.ops.cli.database_variable import USES_VARIABLE
-from harness.ops.cli.terminal import COMMAND, fail, one_line, where
+from harness.ops.cli.output import one_line
+from harness.ops.cli.terminal import COMMAND, fail, where
 from harness.ops.errors import AuditUnavailable
 from harness.runtime import Runtime
 from harness.settings import read_database_variable

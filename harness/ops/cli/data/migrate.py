@@ -13,17 +13,9 @@ from harness.db.errors import INSUFFICIENT_PRIVILEGE, first_line, sqlstate
 from harness.db.timeouts.resuming import wait_for_resume
 from harness.features.once import table as once_table
 from harness.features.once.api import get_once_databases
-from harness.ops.cli.terminal import (
-    FAILED,
-    OK,
-    current_admin,
-    current_harness,
-    echo,
-    fail,
-    json_option,
-    where,
-    write_json,
-)
+from harness.ops.cli.options import json_option
+from harness.ops.cli.output import echo, write_json
+from harness.ops.cli.terminal import FAILED, OK, current_admin, current_harness, fail, where
 from harness.runtime import Runtime
 from harness.schema import migrations
 from harness.schema.downgrades import describe_dropped

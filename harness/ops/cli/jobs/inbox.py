@@ -10,26 +10,9 @@ import click
 from harness.core.durations import format_duration
 from harness.core.quoting import escape, quote_positional
 from harness.core.text import short_type
-from harness.ops.cli.terminal import (
-    AGE,
-    EXIT_CODES,
-    NO_MATCH,
-    OK,
-    actor_option,
-    choice,
-    confirm,
-    current_admin,
-    current_harness,
-    fail,
-    format_time,
-    json_option,
-    options,
-    pluralize,
-    until_options,
-    write_entries,
-    write_json,
-    write_line,
-)
+from harness.ops.cli.options import AGE, actor_option, choice, combine, json_option, until_options
+from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, confirm, current_admin, current_harness, fail
 from harness.ops.cli.unmatched import check_unmatched, is_damaged, reject_damaged, report_unmatched
 from harness.ops.jobs.actions import MAX_CANCELLED
 from harness.ops.jobs.cancel import NotInInbox
@@ -54,7 +37,7 @@ _DUE = {
 }
 task_option = click.option("--task", help="Only this task's job. Required if several tenants use the ID.")
 #: The options that `_build_filter` reads.
-filter_options = options(
+filter_options = combine(
     click.option("--state", type=choice(STATES), help="Filter by state."),
     click.option(
         "--waits-for", type=choice(Wait), metavar="WHAT", help=f"Filter by what they wait for: {', '.join(Wait)}."

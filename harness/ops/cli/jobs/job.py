@@ -18,30 +18,12 @@ from harness.failures.failure import Kind
 from harness.failures.failure_records import PartialFailure
 from harness.failures.reasons import is_tracked
 from harness.ops.admin import Admin
-from harness.ops.cli.ignored_options import reject_options
 from harness.ops.cli.jobs.inbox import due, format_due, list_waiting
 from harness.ops.cli.jobs.runs import run_json, write_runs
 from harness.ops.cli.letters.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
-from harness.ops.cli.terminal import (
-    EXIT_CODES,
-    INDENT,
-    NO_MATCH,
-    OK,
-    actor_option,
-    current_admin,
-    current_harness,
-    echo,
-    fail,
-    format_time,
-    json_option,
-    may_read_payloads,
-    one_line,
-    pluralize,
-    reveal_option,
-    width,
-    write_json,
-    write_line,
-)
+from harness.ops.cli.options import actor_option, json_option, reject_options, reveal_option
+from harness.ops.cli.output import INDENT, echo, format_time, one_line, pluralize, width, write_json, write_line
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, current_admin, current_harness, fail, may_read_payloads
 from harness.ops.errors import NotFound, WorkflowId
 from harness.ops.jobs.remote import SILENCE
 from harness.ops.jobs.running import RunningJob

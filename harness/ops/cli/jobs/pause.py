@@ -6,22 +6,9 @@ from datetime import datetime
 import click
 
 from harness.core.quoting import escape
-from harness.ops.cli.ignored_options import reject_options
-from harness.ops.cli.terminal import (
-    EXIT_CODES,
-    NO_MATCH,
-    Parsed,
-    actor_option,
-    current_admin,
-    current_harness,
-    fail,
-    format_time,
-    json_option,
-    until_options,
-    write_entries,
-    write_json,
-    write_line,
-)
+from harness.ops.cli.options import Parsed, actor_option, json_option, reject_options, until_options
+from harness.ops.cli.output import format_time, write_entries, write_json, write_line
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail
 from harness.ops.cli.unmatched import reject_damaged, warn_if_damaged
 from harness.ops.jobs import steer
 from harness.store.pauses import RATE, Pause, What

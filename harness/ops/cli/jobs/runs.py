@@ -11,24 +11,9 @@ from harness.core.durations import format_seconds
 from harness.core.quoting import dump_json
 from harness.features.history.search import Term
 from harness.features.history.values import RunFilter, has_placeholder
-from harness.ops.cli.terminal import (
-    AGE,
-    EXIT_CODES,
-    NO_MATCH,
-    OK,
-    TIME,
-    Parsed,
-    actor_option,
-    choice,
-    current_admin,
-    format_time,
-    json_option,
-    may_read_payloads,
-    pluralize,
-    write_entries,
-    write_json,
-    write_line,
-)
+from harness.ops.cli.options import AGE, TIME, Parsed, actor_option, choice, json_option
+from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, current_admin, may_read_payloads
 from harness.ops.jobs.runs import (
     HISTORY_OFF,
     NO_RECORD,

@@ -9,20 +9,9 @@ import click
 from harness.core.durations import format_duration, format_seconds
 from harness.core.quoting import escape, quote_positional
 from harness.core.text import format_rate, format_share
-from harness.ops.cli.terminal import (
-    EXIT_CODES,
-    NO_MATCH,
-    OK,
-    PARTIAL,
-    actor_option,
-    current_admin,
-    fail,
-    format_time,
-    json_option,
-    write_entries,
-    write_json,
-    write_line,
-)
+from harness.ops.cli.options import actor_option, json_option
+from harness.ops.cli.output import format_time, write_entries, write_json, write_line
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, PARTIAL, current_admin, fail
 from harness.ops.errors import NotFound
 from harness.ops.jobs.running import RunningJob
 from harness.outcomes.state import STATES

@@ -23,39 +23,33 @@ from harness.core.quoting import escape, quote_positional
 from harness.core.text import short_type
 from harness.failures.failure import Reason
 from harness.failures.reasons import EXCLUDED_FROM_BULK, count_attempts
+from harness.ops.cli.options import AGE, Parsed, actor_option, choice, combine, json_option, reveal_option
+from harness.ops.cli.output import one_line, pluralize, width, write_entries, write_json, write_line
 from harness.ops.cli.terminal import (
-    AGE,
     EXIT_CODES,
     FAILED,
     NO_MATCH,
     OK,
     PARTIAL,
-    Parsed,
-    actor_option,
-    choice,
     confirm,
     current_admin,
     current_harness,
     fail,
-    json_option,
     may_read_payloads,
-    one_line,
-    options,
-    pluralize,
     rerun_command,
-    reveal_option,
-    width,
-    write_entries,
-    write_json,
-    write_line,
 )
 from harness.ops.cli.unmatched import check_unmatched, report_unmatched
 from harness.ops.request import DEFAULT_RATE, read_pair, read_rate, read_status, read_text
 from harness.outcomes.state import DEAD_LETTER_STATUSES
 lazy from harness.maintenance.replay import Result, no_such_dead_letter
-lazy from harness.ops.cli.letters.causes import cause_json, describe_cause
 lazy from harness.ops.cli.letters.paced_replay import replay_paced, show_progress
-lazy from harness.ops.cli.letters.show import audit_json, dead_letter_json, write_dead_letter
+lazy from harness.ops.cli.letters.show import (
+    audit_json,
+    cause_json,
+    dead_letter_json,
+    describe_cause,
+    write_dead_letter,
+)
 lazy from harness.ops.errors import NotFound
 lazy from harness.ops.letters.actions import DeadLetterReview
 lazy from harness.ops.letters.bulk_queries import BulkRequest
@@ -119,7 +113,7 @@ def _read_argument(text: str) -> Argument:
 
 
 #: Each option is a field of `Filter`.
-filter_options = options(
+filter_options = combine(
     click.option(
         "--status",
         type=choice([*DEAD_LETTER_STATUSES, "all"]),
@@ -151,7 +145,7 @@ search_masked_option = click.option(
     "--reveal", is_flag=True, help="Let --argument and --error match masked values. This is audited."
 )
 #: Options shared by `replay` and `discard`.
-bulk_options = options(
+bulk_options = combine(
     click.argument("ids", type=DeadLetterId(), nargs=-1, metavar="[ID]..."),
     filter_options,
     search_masked_option,

@@ -7,7 +7,8 @@ import click
 from harness.failures.failure import Reason
 from harness.failures.reasons import ADVICE
 from harness.ops.cli.letters.show import command
-from harness.ops.cli.terminal import choice, echo
+from harness.ops.cli.options import choice
+from harness.ops.cli.output import echo
 
 
 @click.command(epilog="Exit codes: 0 success; 2 usage error.")

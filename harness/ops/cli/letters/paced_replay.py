@@ -7,7 +7,8 @@ from dataclasses import asdict
 import click
 
 from harness.ops.admin import Admin
-from harness.ops.cli.terminal import OK, PARTIAL, one_line, pluralize, write_json, write_line
+from harness.ops.cli.output import one_line, pluralize, write_json, write_line
+from harness.ops.cli.terminal import OK, PARTIAL
 from harness.ops.letters.bulk import Ended
 from harness.ops.letters.bulk_operations import stamp
 from harness.ops.letters.bulk_queries import ActState, BulkAct, BulkRequest

@@ -11,19 +11,9 @@ from harness.features.tracking.selection import tracked_tasks
 from harness.ops.adoption.profile import Profile
 from harness.ops.adoption.report import TaskReport, build_report, rank
 from harness.ops.adoption.steps import KEEP, WAIT
-from harness.ops.cli.terminal import (
-    EXIT_CODES,
-    INDENT,
-    NO_MATCH,
-    current_admin,
-    current_harness,
-    echo,
-    fail,
-    json_option,
-    pluralize,
-    write_json,
-    write_line,
-)
+from harness.ops.cli.options import json_option
+from harness.ops.cli.output import INDENT, echo, pluralize, write_json, write_line
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail
 from harness.ops.jobs.schedule import read_stored
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE

@@ -13,7 +13,9 @@ from harness.brokers.postgresql import is_postgresql
 from harness.core.text import masked
 from harness.ops.checks.finding import Finding, Severity
 from harness.ops.checks.run import CHECKS, diagnose
-from harness.ops.cli.terminal import FAILED, OK, current_harness, echo, json_option, pluralize, width, write_json
+from harness.ops.cli.options import json_option
+from harness.ops.cli.output import echo, pluralize, width, write_json
+from harness.ops.cli.terminal import FAILED, OK, current_harness
 from harness.ops.metrics.health import check_health, find_stopped_work
 from harness.store.monitoring.heartbeats import RELAY
 

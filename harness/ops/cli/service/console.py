@@ -7,23 +7,9 @@ from ipaddress import ip_address
 import click
 
 from harness.ops.access.identity import HIGHEST, Permission
-from harness.ops.cli.terminal import (
-    DURATION,
-    EXIT_CODES,
-    NO_MATCH,
-    actor_option,
-    choice,
-    current_admin,
-    current_harness,
-    fail,
-    format_time,
-    json_option,
-    os_user,
-    pluralize,
-    write_entries,
-    write_json,
-    write_line,
-)
+from harness.ops.cli.options import DURATION, actor_option, choice, json_option
+from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail, os_user
 from harness.ops.console.packages import find_missing
 lazy from harness.ops.alerts.stand_in import start_stand_in
 lazy from harness.ops.lost_runs import list_reaping_routines

@@ -8,8 +8,8 @@ from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.features.sources import receiver
 from harness.features.sources.source import chosen_sources
 from harness.features.sources.webhooks import Http
-from harness.ops.cli.ignored_options import reject_options
-from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, choice, current_harness, fail
+from harness.ops.cli.options import choice, reject_options
+from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, current_harness, fail
 from harness.ops.watch import run_watch
 from harness.runtime import Runtime
 from harness.worker.sidecars.process import stop_on_signals
