@@ -7,18 +7,18 @@ from textwrap import indent
 from typing import Any
 
 import click
-from sqlalchemy.exc import DBAPIError
+lazy from sqlalchemy.exc import DBAPIError
 
 from harness.core.errors import NothingToErase
-from harness.db.errors import INSUFFICIENT_PRIVILEGE, sqlstate
 from harness.failures.failure_records import FailureRecord
 from harness.ops.audit.seals import BEGIN
 from harness.ops.cli.options import Parsed, actor_option, choice, json_option, reveal_option
 from harness.ops.cli.output import echo, format_time, pluralize, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, FAILED, current_admin, fail, may_read_payloads, rerun_command
-from harness.ops.erasing.erasure import NEEDS_OWNER
-from harness.ops.records import to_public_entry
 from harness.store.audit import Action
+lazy from harness.db.errors import INSUFFICIENT_PRIVILEGE, sqlstate
+lazy from harness.ops.erasing.erasure import NEEDS_OWNER
+lazy from harness.ops.records import to_public_entry
 
 
 def _parse_head(text: str) -> str:

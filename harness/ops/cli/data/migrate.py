@@ -5,23 +5,23 @@ from dataclasses import dataclass
 from typing import Any
 
 import click
-from alembic.util import CommandError
-from sqlalchemy.exc import DBAPIError
+lazy from alembic.util import CommandError
+lazy from sqlalchemy.exc import DBAPIError
 
 from harness.core.durations import coerce_duration
-from harness.db.errors import INSUFFICIENT_PRIVILEGE, first_line, sqlstate
-from harness.db.timeouts.resuming import wait_for_resume
-from harness.features.once import table as once_table
-from harness.features.once.api import get_once_databases
 from harness.ops.cli.options import json_option
 from harness.ops.cli.output import echo, write_json
 from harness.ops.cli.terminal import FAILED, OK, current_admin, current_harness, fail, where
 from harness.runtime import Runtime
-from harness.schema import migrations
-from harness.schema.downgrades import describe_dropped
 from harness.schema.migrations import LockTimeouts, MigrationBlocked, grants
-from harness.schema.revisions import OLDEST, SchemaStatus, get_schema_status, newest_revision, revisions
-from harness.schema.tables import tables_of
+lazy from harness.db.errors import INSUFFICIENT_PRIVILEGE, first_line, sqlstate
+lazy from harness.db.timeouts.resuming import wait_for_resume
+lazy from harness.features.once import table as once_table
+lazy from harness.features.once.api import get_once_databases
+lazy from harness.schema import migrations
+lazy from harness.schema.downgrades import describe_dropped
+lazy from harness.schema.revisions import OLDEST, SchemaStatus, get_schema_status, newest_revision, revisions
+lazy from harness.schema.tables import tables_of
 
 BLOCKED = 5
 CODES = (

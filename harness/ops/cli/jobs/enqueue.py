@@ -4,13 +4,13 @@ from typing import Any
 
 import click
 
-from harness.arguments.masks import MaskSent
-from harness.arguments.numbers import parse_json
 from harness.core.durations import parse_time
 from harness.core.quoting import quote
 from harness.ops.cli.options import DURATION, Parsed, json_option
 from harness.ops.cli.output import one_line, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, current_admin, fail
+lazy from harness.arguments.masks import MaskSent
+lazy from harness.arguments.numbers import parse_json
 
 
 def _json_type(kind: type, name: str) -> Parsed:

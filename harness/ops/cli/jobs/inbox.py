@@ -14,13 +14,13 @@ from harness.ops.cli.options import AGE, actor_option, choice, combine, json_opt
 from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, confirm, current_admin, current_harness, fail
 from harness.ops.cli.unmatched import check_unmatched, is_damaged, reject_damaged, report_unmatched
-from harness.ops.jobs.actions import MAX_CANCELLED
-from harness.ops.jobs.cancel import NotInInbox
-from harness.ops.jobs.rescheduling import Rescheduled
 from harness.outcomes.state import STATES, Wait
-from harness.store.key_locks import HeldKey
-from harness.store.ordering import MAX_COUNTED
-from harness.store.waiting import JobFilter, select_kinds
+lazy from harness.ops.jobs.actions import MAX_CANCELLED
+lazy from harness.ops.jobs.cancel import NotInInbox
+lazy from harness.ops.jobs.rescheduling import Rescheduled
+lazy from harness.store.key_locks import HeldKey
+lazy from harness.store.ordering import MAX_COUNTED
+lazy from harness.store.waiting import JobFilter, select_kinds
 
 #: Maximum number of IDs printed.
 MAX_IDS_SHOWN = 20

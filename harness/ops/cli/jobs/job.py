@@ -1,5 +1,7 @@
 """The `job` and `attachment` commands."""
 
+from __future__ import annotations  # a dataclass would evaluate its fields' lazy types
+
 import hashlib
 import json
 from dataclasses import asdict, dataclass
@@ -9,7 +11,7 @@ from typing import IO, Any, NamedTuple
 import click
 from celery import Celery
 from kombu.exceptions import OperationalError
-from pydantic import TypeAdapter
+lazy from pydantic import TypeAdapter
 
 from harness.core.durations import format_duration
 from harness.core.quoting import escape, quote_positional
@@ -17,24 +19,24 @@ from harness.core.text import masked, short_type
 from harness.failures.failure import Kind
 from harness.failures.failure_records import PartialFailure
 from harness.failures.reasons import is_tracked
-from harness.ops.admin import Admin
-from harness.ops.cli.jobs.inbox import due, format_due, list_waiting
-from harness.ops.cli.jobs.runs import run_json, write_runs
-from harness.ops.cli.letters.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
 from harness.ops.cli.options import actor_option, json_option, reject_options, reveal_option
 from harness.ops.cli.output import INDENT, echo, format_time, one_line, pluralize, width, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, current_admin, current_harness, fail, may_read_payloads
-from harness.ops.errors import NotFound, WorkflowId
-from harness.ops.jobs.remote import SILENCE
-from harness.ops.jobs.running import RunningJob
-from harness.ops.jobs.runs import NO_RECORD, RunRecord
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, JobHistory
-from harness.ops.jobs.unfinished import UnfinishedTask
-from harness.ops.records import JobLife
 from harness.outcomes.state import TIMED, Wait
 from harness.runtime import Runtime
-from harness.store.waiting import JobFilter
-from harness.worker.reporting.queues import QueueSearch
+lazy from harness.ops.admin import Admin
+lazy from harness.ops.cli.jobs.inbox import due, format_due, list_waiting
+lazy from harness.ops.cli.jobs.runs import run_json, write_runs
+lazy from harness.ops.cli.letters.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
+lazy from harness.ops.errors import NotFound, WorkflowId
+lazy from harness.ops.jobs.remote import SILENCE
+lazy from harness.ops.jobs.running import RunningJob
+lazy from harness.ops.jobs.runs import NO_RECORD, RunRecord
+lazy from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, JobHistory
+lazy from harness.ops.jobs.unfinished import UnfinishedTask
+lazy from harness.ops.records import JobLife
+lazy from harness.store.waiting import JobFilter
+lazy from harness.worker.reporting.queues import QueueSearch
 
 _CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 unknown job."
 #: Seconds to wait for workers' replies.

@@ -5,12 +5,12 @@ from dataclasses import asdict
 import click
 
 from harness.core.quoting import escape
-from harness.features.limits.values import Allowance
 from harness.ops.cli.options import actor_option, json_option
 from harness.ops.cli.output import INDENT, format_time, pluralize, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail
 from harness.ops.cli.unmatched import reject_damaged, warn_if_damaged
-from harness.ops.jobs.limits import KeyUse, Limiting, LimitUse, NoSuchLimit, NothingToReset, build_allowance
+lazy from harness.features.limits.values import Allowance
+lazy from harness.ops.jobs.limits import KeyUse, Limiting, LimitUse, NoSuchLimit, NothingToReset, build_allowance
 
 
 @click.group(invoke_without_command=True, epilog=EXIT_CODES)

@@ -10,9 +10,9 @@ from harness.ops.cli.options import Parsed, actor_option, json_option, reject_op
 from harness.ops.cli.output import format_time, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail
 from harness.ops.cli.unmatched import reject_damaged, warn_if_damaged
-from harness.ops.jobs import steer
 from harness.store.pauses import RATE, Pause, What
-from harness.worker.reporting.periodic_runs import RECEIVED
+lazy from harness.ops.jobs import steer
+lazy from harness.worker.reporting.periodic_runs import RECEIVED
 
 
 def _parse_target(text: str) -> tuple[What, str]:

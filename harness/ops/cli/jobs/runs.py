@@ -9,12 +9,14 @@ import click
 
 from harness.core.durations import format_seconds
 from harness.core.quoting import dump_json
-from harness.features.history.search import Term
-from harness.features.history.values import RunFilter, has_placeholder
 from harness.ops.cli.options import AGE, TIME, Parsed, actor_option, choice, json_option
 from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, current_admin, may_read_payloads
-from harness.ops.jobs.runs import (
+from harness.ops.request import read_pair
+from harness.worker.reporting.runs import RunOutcome
+lazy from harness.features.history.search import Term
+lazy from harness.features.history.values import RunFilter, has_placeholder
+lazy from harness.ops.jobs.runs import (
     HISTORY_OFF,
     NO_RECORD,
     OLDER_RUNS,
@@ -23,8 +25,6 @@ from harness.ops.jobs.runs import (
     RunRecord,
     explain_unrecorded,
 )
-from harness.ops.request import read_pair
-from harness.worker.reporting.runs import RunOutcome
 
 
 def _join_words(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -> str | None:

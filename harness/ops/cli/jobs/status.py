@@ -12,13 +12,13 @@ from harness.core.text import format_rate, format_share
 from harness.ops.cli.options import actor_option, json_option
 from harness.ops.cli.output import format_time, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, PARTIAL, current_admin, fail
-from harness.ops.errors import NotFound
-from harness.ops.jobs.running import RunningJob
 from harness.outcomes.state import STATES
 from harness.outcomes.status import Cancellation
-from harness.store.monitoring.run_counts import TaskStats
-from harness.store.waiting import MAX_COUNTED
-from harness.worker.reporting.queues import QueueState
+lazy from harness.ops.errors import NotFound
+lazy from harness.ops.jobs.running import RunningJob
+lazy from harness.store.monitoring.run_counts import TaskStats
+lazy from harness.store.waiting import MAX_COUNTED
+lazy from harness.worker.reporting.queues import QueueState
 
 _ANSWERS = {
     Cancellation.cancelled: "is cancelled: nothing after its last checkpoint will commit",

@@ -5,13 +5,13 @@ from dataclasses import asdict
 import click
 
 from harness.core.durations import format_seconds
-from harness.ops.cli.jobs.status import write_task_stats
 from harness.ops.cli.options import choice, json_option
 from harness.ops.cli.output import write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, fail
-from harness.ops.errors import NotFound
 from harness.ops.jobs.trends import Figures, Period
 from harness.outcomes.counts import Percentiles
+lazy from harness.ops.cli.jobs.status import write_task_stats
+lazy from harness.ops.errors import NotFound
 
 _COLUMNS = (">completed", ">retried", ">failed", ">depth", "wait p50/p95/p99", "duration p50/p95/p99")
 

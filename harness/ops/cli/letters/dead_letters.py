@@ -1,9 +1,4 @@
-"""The `dead-letters`, `replay-sweep` and `prune` commands.
-
-Whatever needs the database is imported where it is used, so that `--help` does not wait for it.
-"""
-
-from __future__ import annotations
+"""The `dead-letters`, `replay-sweep` and `prune` commands."""
 
 import difflib
 import re
@@ -12,7 +7,7 @@ from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -42,6 +37,7 @@ from harness.ops.cli.unmatched import check_unmatched, report_unmatched
 from harness.ops.request import DEFAULT_RATE, read_pair, read_rate, read_status, read_text
 from harness.outcomes.state import DEAD_LETTER_STATUSES
 lazy from harness.maintenance.replay import Result, no_such_dead_letter
+lazy from harness.ops.admin import Admin
 lazy from harness.ops.cli.letters.paced_replay import replay_paced, show_progress
 lazy from harness.ops.cli.letters.show import (
     audit_json,
@@ -56,13 +52,9 @@ lazy from harness.ops.letters.bulk_queries import BulkRequest
 lazy from harness.ops.letters.causes import CauseReader
 lazy from harness.ops.letters.error_search import ErrorSearch
 lazy from harness.ops.letters.messages import CauseMessages
-lazy from harness.store.dead_letter_search import Filter
-
-if TYPE_CHECKING:
-    from harness.ops.admin import Admin
-    from harness.ops.records import ErrorGroup
-    from harness.store.dead_letter_search import Argument
-    from harness.store.dead_letters import DeadLetter
+lazy from harness.ops.records import ErrorGroup
+lazy from harness.store.dead_letter_search import Argument, Filter
+lazy from harness.store.dead_letters import DeadLetter
 
 MAX_ERRORS_SHOWN = 20
 #: The context key of the values of --argument, as they were typed.

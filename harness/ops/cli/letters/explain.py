@@ -6,9 +6,9 @@ import click
 
 from harness.failures.failure import Reason
 from harness.failures.reasons import ADVICE
-from harness.ops.cli.letters.show import command
 from harness.ops.cli.options import choice
 from harness.ops.cli.output import echo
+lazy from harness.ops.cli.letters.show import command
 
 
 @click.command(epilog="Exit codes: 0 success; 2 usage error.")

@@ -8,9 +8,6 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any
 
-from harness.arguments.masks import find_masks
-from harness.arguments.message import Message, jsonable
-from harness.arguments.reprs import display_view
 from harness.core.durations import format_duration
 from harness.core.ids import idempotency_key
 from harness.core.quoting import dump_json, quote, quote_positional
@@ -29,13 +26,16 @@ from harness.failures.reasons import (
 )
 from harness.ops.cli.output import INDENT, echo, format_time, one_line, pluralize, width, write_line
 from harness.ops.cli.terminal import current_harness, is_unimportable
-from harness.ops.letters.cause_queries import Cause
-from harness.ops.letters.messages import MessageSummary
-from harness.ops.letters.reading import advise_on
 from harness.outcomes.state import Wait
-from harness.store.dead_letters import DeadLetter, is_withdrawn
-from harness.store.fence import FenceState
-from harness.store.inbox import InboxRow
+lazy from harness.arguments.masks import find_masks
+lazy from harness.arguments.message import Message, jsonable
+lazy from harness.arguments.reprs import display_view
+lazy from harness.ops.letters.cause_queries import Cause
+lazy from harness.ops.letters.messages import MessageSummary
+lazy from harness.ops.letters.reading import advise_on
+lazy from harness.store.dead_letters import DeadLetter, is_withdrawn
+lazy from harness.store.fence import FenceState
+lazy from harness.store.inbox import InboxRow
 
 #: Longer bodies are truncated.
 MAX_BODY_LENGTH = 20_000

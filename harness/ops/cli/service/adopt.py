@@ -7,16 +7,16 @@ import click
 
 from harness.core.task_names import matches
 from harness.core.text import with_app
-from harness.features.tracking.selection import tracked_tasks
-from harness.ops.adoption.profile import Profile
-from harness.ops.adoption.report import TaskReport, build_report, rank
-from harness.ops.adoption.steps import KEEP, WAIT
 from harness.ops.cli.options import json_option
 from harness.ops.cli.output import INDENT, echo, pluralize, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail
-from harness.ops.jobs.schedule import read_stored
 from harness.runtime import Runtime
-from harness.schema.capabilities import GRANT_ADVICE
+lazy from harness.features.tracking.selection import tracked_tasks
+lazy from harness.ops.adoption.profile import Profile
+lazy from harness.ops.adoption.report import TaskReport, build_report, rank
+lazy from harness.ops.adoption.steps import KEEP, WAIT
+lazy from harness.ops.jobs.schedule import read_stored
+lazy from harness.schema.capabilities import GRANT_ADVICE
 
 _EFFECTS = {
     "network": "calls the network",

@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
-from harness.ops.alerts.channels import NotSent, send
-from harness.ops.alerts.queries import OPENED, Notification
 from harness.ops.cli.options import DURATION, actor_option, json_option
 from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail
 from harness.ops.cli.unmatched import report_unmatched
-from harness.ops.errors import NotFound
+lazy from harness.ops.alerts.channels import NotSent, send
+lazy from harness.ops.alerts.queries import OPENED, Notification
+lazy from harness.ops.errors import NotFound
 
 ids_argument = click.argument("ids", type=int, nargs=-1, metavar="[ID]...")
 

@@ -1,4 +1,4 @@
-"""The `check` and `health` commands."""
+"""The `check` command."""
 
 import re
 import textwrap
@@ -9,15 +9,12 @@ from typing import Any
 
 import click
 
-from harness.brokers.postgresql import is_postgresql
 from harness.core.text import masked
 from harness.ops.checks.finding import Finding, Severity
 from harness.ops.checks.run import CHECKS, diagnose
 from harness.ops.cli.options import json_option
 from harness.ops.cli.output import echo, pluralize, width, write_json
 from harness.ops.cli.terminal import FAILED, OK, current_harness
-from harness.ops.metrics.health import check_health, find_stopped_work
-from harness.store.monitoring.heartbeats import RELAY
 
 _CODES = "Exit codes: 0 success; 1 a guarantee is broken, a server is unreachable or a check crashed; 2 usage error."
 #: A command ends at a backquote or a line end. Its spaces are protected from wrapping.
@@ -77,40 +74,6 @@ def check(
     else:
         _write(findings, verbose)
     ctx.exit(FAILED if failed else OK)
-
-
-@click.command(epilog="Exit codes: 0 healthy; 1 unhealthy; 2 usage error.")
-@click.option("--strict", is_flag=True, help="Also exit with 1 on warnings.")
-@json_option
-@click.pass_context
-def health(ctx: click.Context, strict: bool, as_json: bool) -> None:
-    """Check that the service can run jobs now.
-
-    Covers the database, tables, relay, receivers, alert loop, broker and messages that it does not accept. It takes a
-    few seconds if a server is down. For container probes, use /live and /ready on harness_metrics_port.
-
-    It also warns of stopped work, such as a hung job or a missing worker, while its alert is open.
-    """
-    harness = current_harness()
-    parts = check_health(harness)
-    can_query = any(part.name == "tables" and part.well for part in parts)
-    warnings = find_stopped_work(harness) if can_query else []
-    well = all(part.well for part in parts) and not (strict and warnings)
-    if as_json:
-        write_json({"ok": well, "parts": [asdict(part) for part in parts], "warnings": [*map(asdict, warnings)]})
-    else:
-        style = ctx.obj.style
-        # Missing workers come first, because they explain a failing relay or receiver.
-        for part in sorted([*parts, *warnings], key=lambda each: each.name != "silent"):
-            if part in warnings:
-                mark = style("WARN", fg="yellow", bold=True)
-            else:
-                mark = style("ok  ", fg="green") if part.well else style("FAIL", fg="red", bold=True)
-            click.echo(f"{mark}  ", nl=False)
-            # On harness://, the workers write the relay's heartbeat.
-            is_upkeep = part.name == RELAY and is_postgresql(harness.app.conf)
-            echo(f"{'queue upkeep' if is_upkeep else part.name}: {part.text}")
-    ctx.exit(OK if well else FAILED)
 
 
 def _json(findings: Sequence[Finding], failed: bool) -> dict[str, Any]:

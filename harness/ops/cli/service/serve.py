@@ -1,19 +1,25 @@
-"""The long-running commands: `relay`, `receive`, `watch` and `metrics`."""
+"""The commands that run a process of a service or probe it: `relay`, `receive`, `watch`, `metrics` and `health`."""
 
+from collections.abc import Callable
+from dataclasses import asdict
 from importlib.util import find_spec
 
 import click
 
-from harness.db.errors import DatabaseUnavailable, SchemaOutdated
-from harness.features.sources import receiver
-from harness.features.sources.source import chosen_sources
-from harness.features.sources.webhooks import Http
-from harness.ops.cli.options import choice, reject_options
-from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, current_harness, fail
-from harness.ops.watch import run_watch
+from harness.brokers.postgresql import is_postgresql
+from harness.ops.cli.options import choice, json_option, reject_options
+from harness.ops.cli.output import echo, write_json
+from harness.ops.cli.terminal import EXIT_CODES, FAILED, OK, PARTIAL, current_harness, fail
 from harness.runtime import Runtime
-from harness.worker.sidecars.process import stop_on_signals
-from harness.worker.sidecars.relay import run_relay
+lazy from harness.db.errors import DatabaseUnavailable, SchemaOutdated
+lazy from harness.features.sources.receiver import run_receiver
+lazy from harness.features.sources.source import chosen_sources
+lazy from harness.features.sources.webhooks import Http
+lazy from harness.ops.metrics.health import check_health, find_stopped_work
+lazy from harness.ops.watch import run_watch
+lazy from harness.store.monitoring.heartbeats import RELAY
+lazy from harness.worker.sidecars.process import stop_on_signals
+lazy from harness.worker.sidecars.relay import run_relay
 
 loglevel_option = click.option(
     "--loglevel", type=choice(["debug", "info", "warning", "error"]), default="info", show_default=True
@@ -28,13 +34,7 @@ def relay(loglevel: str) -> None:
     Elected workers start a relay unless harness_relay = "off". Any number can run concurrently. Runs until SIGTERM or
     Ctrl-C.
     """
-    harness = current_harness()
-    harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)
-    # The relay needs the jobs' max_in_flight options.
-    harness.app.loader.import_default_modules()
-    _require_tables(harness)
-    click.echo(f"relaying the jobs of service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
-    run_relay(harness)
+    _run_process(run_relay, "relaying the jobs of", loglevel)
 
 
 @click.command(epilog=EXIT_CODES)
@@ -66,11 +66,12 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
     if http and find_spec("uvicorn") is None:
         fail("uvicorn is not installed. Install it: pip install 'uvicorn>=0.27'")
     _require_tables(harness)
+    run = run_receiver  # imported before the announcement, because only this function handles the signals
     click.echo(f"receiving for service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
     if not http:
         if webhooks:
             click.echo(f"these webhooks need a separate process with --http: {', '.join(webhooks)}", err=True)
-        receiver.run_receiver(harness, sources)
+        run(harness, sources)
         return
     from harness.features.sources.server import serve  # requires the extra
 
@@ -88,12 +89,16 @@ def watch(loglevel: str) -> None:
     An elected worker already does this work, unless harness_watch = "off". Any number can run concurrently. Runs until
     SIGTERM or Ctrl-C.
     """
+    _run_process(run_watch, "watching", loglevel)
+
+
+def _run_process(run: Callable[[Runtime], object], doing: str, loglevel: str) -> None:
     harness = current_harness()
     harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)
-    harness.app.loader.import_default_modules()
+    harness.app.loader.import_default_modules()  # the relay needs the jobs' max_in_flight options
     _require_tables(harness)
-    click.echo(f"watching service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
-    run_watch(harness)
+    click.echo(f"{doing} service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
+    run(harness)
 
 
 @click.command(epilog=EXIT_CODES)
@@ -137,6 +142,40 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
     click.echo(f"metrics of service {harness.settings.service!r} at {at}; stop with Ctrl-C or SIGTERM", err=True)
     stop.wait()
     server.shutdown()
+
+
+@click.command(epilog="Exit codes: 0 healthy; 1 unhealthy; 2 usage error.")
+@click.option("--strict", is_flag=True, help="Also exit with 1 on warnings.")
+@json_option
+@click.pass_context
+def health(ctx: click.Context, strict: bool, as_json: bool) -> None:
+    """Check that the service can run jobs now.
+
+    Covers the database, tables, relay, receivers, alert loop, broker and messages that it does not accept. It takes a
+    few seconds if a server is down. For container probes, use /live and /ready on harness_metrics_port.
+
+    It also warns of stopped work, such as a hung job or a missing worker, while its alert is open.
+    """
+    harness = current_harness()
+    parts = check_health(harness)
+    can_query = any(part.name == "tables" and part.well for part in parts)
+    warnings = find_stopped_work(harness) if can_query else []
+    well = all(part.well for part in parts) and not (strict and warnings)
+    if as_json:
+        write_json({"ok": well, "parts": [asdict(part) for part in parts], "warnings": [*map(asdict, warnings)]})
+    else:
+        style = ctx.obj.style
+        # Missing workers come first, because they explain a failing relay or receiver.
+        for part in sorted([*parts, *warnings], key=lambda each: each.name != "silent"):
+            if part in warnings:
+                mark = style("WARN", fg="yellow", bold=True)
+            else:
+                mark = style("ok  ", fg="green") if part.well else style("FAIL", fg="red", bold=True)
+            click.echo(f"{mark}  ", nl=False)
+            # On harness://, the workers write the relay's heartbeat.
+            is_upkeep = part.name == RELAY and is_postgresql(harness.app.conf)
+            echo(f"{'queue upkeep' if is_upkeep else part.name}: {part.text}")
+    ctx.exit(OK if well else FAILED)
 
 
 def _require_tables(harness: Runtime, then: str = "waiting for it") -> None:
