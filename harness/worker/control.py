@@ -1,7 +1,5 @@
 """The remote control commands with which an operator inspects or terminates a running task, and drains a worker."""
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import resource
@@ -9,15 +7,18 @@ import socket
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from celery import bootsteps, signals
+from celery import Celery, bootsteps, signals
 from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.utils.collections import AttributeDict
 from celery.worker import state as worker_state
 from celery.worker.components import Beat, Pool
+from celery.worker.consumer import Consumer
 from celery.worker.control import control_command, inspect_command
+from celery.worker.request import Request
+from kombu import Message as KombuMessage
 from kombu.utils.compat import detect_environment
 
 from harness.db.native_threads import get_native, start_native_thread
@@ -32,12 +33,6 @@ from harness.worker.stopping.pools import extend_gevent, extend_prefork, extend_
 from harness.worker.stopping.reports import Survivors
 from harness.worker.stopping.suspension import Suspender
 from harness.worker.stopping.termination import Termination
-
-if TYPE_CHECKING:
-    from celery import Celery
-    from celery.worker.consumer import Consumer
-    from celery.worker.request import Request
-    from kombu import Message as KombuMessage
 
 log = logging.getLogger("harness")
 

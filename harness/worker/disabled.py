@@ -1,15 +1,15 @@
 """Run a worker as on plain Celery, because the harness is turned off or has no database."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from celery import bootsteps
+from celery import Task, bootsteps
+from kombu import Message as KombuMessage
+lazy from celery.worker.consumer import Consumer
 
 from harness.brokers.arguments import CALLS
 from harness.brokers.messages import is_redis
@@ -19,11 +19,6 @@ from harness.core.errors import ConfigError, NoDatabase
 from harness.jobs.activation import has_jobs
 from harness.runtime import Runtime
 from harness.worker.prefetch import unfreeze_prefetch
-
-if TYPE_CHECKING:
-    from celery import Task
-    from celery.worker.consumer import Consumer
-    from kombu import Message as KombuMessage
 
 log = logging.getLogger("harness")
 

@@ -3,22 +3,22 @@
 Celery acknowledges when the task has already started, and does not wait for the result.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet
 
 from celery import bootsteps
 from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.worker import state as worker_state
 from celery.worker.components import Pool
+from celery.worker.request import Request
 from celery.worker.state import task_ready
+from kombu import Message as KombuMessage
 
 from harness.brokers.postgresql import is_postgresql
 from harness.db.errors import DatabaseUnavailable
@@ -27,10 +27,6 @@ from harness.worker.pool.prefork import feed_idle_processes
 from harness.worker.pool.recorder import RETRY_AFTER, has_slots
 from harness.worker.request import JobRequest, is_requested
 from harness.worker.tracked import Tracked
-
-if TYPE_CHECKING:
-    from celery.worker.request import Request
-    from kombu import Message as KombuMessage
 
 log = logging.getLogger("harness")
 

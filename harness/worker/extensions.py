@@ -1,20 +1,17 @@
 """The interfaces through which features and operations extend a worker. `harness.wiring` lists their uses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from threading import Event
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+
+from kombu import Message as KombuMessage
+lazy from celery.worker.consumer import Consumer
 
 from harness.arguments.message import Message
 from harness.relay.prefilter import RelayFilter
 from harness.runtime import Runtime
 from harness.worker.reporting.runs import RunListener
-
-if TYPE_CHECKING:
-    from celery.worker.consumer import Consumer
-    from kombu import Message as KombuMessage
 
 #: Takes a task's name and its message, and returns what may be reported of its arguments.
 ReadArguments = Callable[[str, Message], dict[str, Any] | None]

@@ -4,20 +4,16 @@ Celery reruns its consumer bootsteps on every reconnect, and two of them depend 
 adjusted rather than replaced, because an application's own steps may require Celery's classes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from amqp.exceptions import ResourceLocked
+from celery.worker.consumer import Consumer
 from celery.worker.consumer.control import Control
 from celery.worker.consumer.delayed_delivery import DelayedDelivery
 from kombu.exceptions import InconsistencyError
-
-if TYPE_CHECKING:
-    from celery.worker.consumer import Consumer
 
 log = logging.getLogger("harness")
 

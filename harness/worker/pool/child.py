@@ -4,8 +4,6 @@ The parent acknowledges on the reply alone. The outcome is committed before the 
 it, so they cannot change it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time
@@ -13,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import filterfalse
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from billiard import current_process
 from celery import current_app
@@ -21,6 +19,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, NotRegistered, Retry
 from celery.utils.saferepr import saferepr
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
 
 from harness.arguments import marks
 from harness.arguments.digest import scheduled_run_digest
@@ -45,6 +44,7 @@ from harness.db.timeouts.orphans import OwnTransaction
 from harness.delivery.after_commit.callback_claims import CALLBACKS_OF
 from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor, may_be_turned_away, wait_if_early
+from harness.delivery.job import Job
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.progress import Reporter
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
@@ -58,18 +58,13 @@ from harness.observe.reports import build_event
 from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Expired, Outcome, Stale
 from harness.runtime import Runtime
 from harness.transaction.transaction import CURRENT
+from harness.transaction.types import ReturnedObjects
 from harness.worker.pool.hooks import (
     call_hooks,
     get_tracer,
     pool_is_ending,
 )
 from harness.worker.reporting import monitoring
-
-if TYPE_CHECKING:
-    from sqlalchemy.orm import Session
-
-    from harness.delivery.job import Job
-    from harness.transaction.types import ReturnedObjects
 
 log = logging.getLogger("harness")
 

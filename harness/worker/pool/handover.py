@@ -3,26 +3,22 @@
 Celery lets the error escape into its event loop. That stops the worker, or else leaks the task's slot.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from billiard.einfo import ExceptionInfo
 from celery.exceptions import InvalidTaskError
 from celery.worker import state as worker_state
+from celery.worker.consumer import Consumer
 from celery.worker.request import Request
 
 from harness.failures.failure import Kind
 from harness.worker.pool.recorder import has_slots
 from harness.worker.request import JobRequest
 from harness.worker.tracked import Tracked
-
-if TYPE_CHECKING:
-    from celery.worker.consumer import Consumer
 
 log = logging.getLogger("harness")
 

@@ -1,15 +1,15 @@
 """Have a pool process record a failure that the worker's parent has seen, such as a crash or an unreadable message."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery.concurrency.prefork import TaskPool as PreforkPool
+lazy from celery.concurrency.base import BasePool
+lazy from celery.worker.consumer import Consumer
 
 from harness.brokers.messages import (
     BrokerMessage,
@@ -20,10 +20,6 @@ from harness.failures.failure import Failure
 from harness.runtime import Runtime
 from harness.worker.pool.child import Reply, record_message
 from harness.worker.pool.pool_errors import run_guarded
-
-if TYPE_CHECKING:
-    from celery.concurrency.base import BasePool
-    from celery.worker.consumer import Consumer
 
 log = logging.getLogger("harness")
 

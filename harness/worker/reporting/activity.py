@@ -4,8 +4,6 @@ The worker's main process counts in memory and takes a snapshot every two second
 PostgreSQL, so a job never waits for a report and a success still writes only its fence.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import platform
@@ -17,10 +15,12 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import lru_cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import celery
 from celery.worker import state as worker_state
+from celery.worker.request import Request
+from kombu import Message as KombuMessage
 
 from harness.brokers.messages import TENANT, get_recorded_queue
 from harness.brokers.workflows import get_payload
@@ -40,10 +40,6 @@ from harness.worker.reporting.runs import FinishedRun, RunOutcome
 from harness.worker.reporting.unfinished import HeldTasks, ListedTasks, describe_message
 from harness.worker.request import get_task_name, is_requested, read_message
 from harness.worker.tracked import Tracked
-
-if TYPE_CHECKING:
-    from celery.worker.request import Request
-    from kombu import Message as KombuMessage
 
 log = logging.getLogger("harness")
 

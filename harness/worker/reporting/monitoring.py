@@ -1,13 +1,12 @@
 """Build the events that Celery monitors such as Flower receive, and keep payloads out of Celery's log lines."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from billiard.util import LOGGER_NAME as billiard_logger
+from celery import Task
 from celery.app.trace import LOG_SUCCESS
 
 from harness.arguments.message import job_key
@@ -16,9 +15,6 @@ from harness.core.text import bounded
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.failures.failure import Failure, Reason
 from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
-
-if TYPE_CHECKING:
-    from celery import Task
 
 #: Maximum bytes of a result or an exception in an event.
 LONGEST = 1024

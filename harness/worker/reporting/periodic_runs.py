@@ -1,19 +1,16 @@
 """Remember the latest run of each entry of the beat schedule, for the worker's reports."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from celery.worker.request import Request
 
 from harness.arguments.message import count_retries, job_key
 from harness.core.text import bounded
 from harness.db.native_threads import NativeLock
 from harness.outcomes.totals import BEAT_ENTRY, RUN_NOW
 from harness.worker.reporting.runs import FinishedRun
-
-if TYPE_CHECKING:
-    from celery.worker.request import Request
 
 #: Maximum number of entries. The one that ran longest ago is forgotten.
 MAX_ENTRIES = 200

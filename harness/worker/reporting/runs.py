@@ -1,17 +1,14 @@
 """Describe a finished run of a job or tracked task to the worker's run listeners, in its main process."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy from celery.worker.request import Request
 
 from harness.brokers.messages import HANDED_BACK, QUEUED_AT, REPLAY, TENANT, header_string
-
-if TYPE_CHECKING:
-    from celery.worker.request import Request
 
 log = logging.getLogger("harness")
 

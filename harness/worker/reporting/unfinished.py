@@ -1,16 +1,15 @@
 """Count the tasks that a worker holds but has not started, and describe unfinished tasks for its reports."""
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections.abc import Collection
 from contextlib import suppress
 from itertools import chain, count, islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state as worker_state
+lazy from celery.worker.request import Request
 
 from harness.arguments.message import Message, count_retries, job_key
 from harness.brokers.messages import NO_TASK, SENT_AT, TENANT, header_string, parse_timestamp
@@ -21,9 +20,6 @@ from harness.runtime import is_job
 from harness.store.monitoring.activity import MAX_LISTED
 from harness.worker.extensions import ReadArguments
 from harness.worker.reporting.runs import read_queued_at
-
-if TYPE_CHECKING:
-    from celery.worker.request import Request
 
 #: The arguments of a larger message are not read, and those with more characters are not reported.
 MAX_BODY_BYTES = 20_000

@@ -1,7 +1,5 @@
 """The bootstep of a worker that spawns, and the start of its pool processes and embedded beat."""
 
-from __future__ import annotations
-
 import logging
 import mmap
 import os
@@ -9,12 +7,12 @@ import signal
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import billiard
 from billiard import reduction
 from billiard.context import get_spawning_popen
-from celery import Celery, bootsteps
+from celery import Celery, Task, bootsteps
 from celery._state import _get_active_apps
 from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.fixups.django import DjangoFixup
@@ -28,9 +26,6 @@ from harness.worker.sidecars.process import end_with_worker, remember_parent
 from harness.worker.spawning.comparison import Expectations
 from harness.worker.spawning.inheritance import BEFORE_IMPORT, get_calls, map_shared_memory
 from harness.worker.spawning.snapshot import AppSnapshot, find_names
-
-if TYPE_CHECKING:
-    from celery import Task
 
 log = logging.getLogger("harness")
 

@@ -3,8 +3,6 @@
 Only the process itself can cancel its statements, and its main thread may be waiting inside a driver.
 """
 
-from __future__ import annotations
-
 import pickle
 import select
 import signal
@@ -16,9 +14,9 @@ from _thread import LockType, interrupt_main
 from contextlib import suppress
 from enum import Enum
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from celery import signals
+from celery import Task, signals
 
 from harness.db.dbapi.executing import find_executing, list_frames
 from harness.db.native_threads import start_native_thread
@@ -27,9 +25,6 @@ from harness.transaction.transaction import MAIN_THREAD
 from harness.worker.reporting.stacks import ASK
 from harness.worker.stopping.descendants import Descendants
 from harness.worker.stopping.reports import Statements, StopReport, has_succeeded
-
-if TYPE_CHECKING:
-    from celery import Task
 
 #: Bytes.
 MAX_MESSAGE = 1024

@@ -1,23 +1,19 @@
 """Report the state of a stopped task, and describe it on its dead letter."""
 
-from __future__ import annotations
-
 import logging
 import time
 from dataclasses import replace
 from enum import Enum, auto
 from types import FrameType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from celery import states
 from celery.worker import state as worker_state
+lazy from celery.worker.request import Request
 
 from harness.db.timeouts.orphans import OwnTransaction
 from harness.failures.failure import Failure, Kind
-
-if TYPE_CHECKING:
-    from celery.worker.request import Request
 
 log = logging.getLogger("harness")
 

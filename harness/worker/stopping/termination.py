@@ -3,14 +3,13 @@
 The pool reports the exit like any other. Only then is a job's dead letter written and are its leases released.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from billiard.common import TERM_SIGNAME
 from celery.worker import state as worker_state
+from celery.worker.consumer import Consumer
+from celery.worker.request import Request
 
 from harness.db.timeouts import cancel
 from harness.worker.request import JobRequest
@@ -18,10 +17,6 @@ from harness.worker.stopping import descendants
 from harness.worker.stopping.listener import StopStep
 from harness.worker.stopping.reports import Survivors
 from harness.worker.stopping.suspension import Delays, Suspender, find_result, handle_replies, run_in_timer
-
-if TYPE_CHECKING:
-    from celery.worker.consumer import Consumer
-    from celery.worker.request import Request
 
 #: Seconds between SIGTERM, which lets the task's `finally` blocks run, and SIGKILL.
 GRACE = 5.0
