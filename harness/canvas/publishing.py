@@ -5,6 +5,7 @@
 
 import contextlib
 import logging
+import random
 import re
 import struct
 import sys
@@ -12,9 +13,9 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
+from itertools import count
 from typing import Any
 
-import tenacity
 from amqp.exceptions import (
     AMQPNotImplementedError,
     ContentTooLarge,
@@ -102,6 +103,8 @@ AMBIGUOUS_ERRORS = (
 _QUEUE_FULL = (MessageNacked,)
 #: Consecutive ambiguous failures after which the broker is probed.
 PROBE_AFTER = 4
+#: The most seconds between two attempts.
+_MAX_PAUSE = 3.0
 #: A Redis result backend's replies to an invalid value or a key of the wrong type, which no retry can fix.
 _INVALID_VALUE = re.compile(r"WRONGTYPE|is not an? (?:valid )?(?:float|integer|number)|exceeds maximum allowed size")
 
@@ -119,31 +122,28 @@ def call_with_retry[T](operation: Callable[[], T], seconds: float, description: 
         CantBeSent: The broker is reachable but keeps rejecting the message, or application code keeps failing.
     """
     deadline = time.monotonic() + seconds
+    longest_pause = 0.1
+    suspicious = 0
     try:
-        return call_backend(operation)
-    except Exception as error:
-        first = [error]
-
-    def attempt() -> T:
-        if first:
-            raise first.pop()  # tenacity is only set up after a failure, because that is slow
-        return call_backend(operation)
-
-    retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception(_is_transient),
-        wait=tenacity.wait_random_exponential(multiplier=0.1, max=3),
-        stop=tenacity.stop_any(tenacity.stop_after_delay(deadline - time.monotonic()), _StopIfRejected()),
-        before_sleep=lambda state: _log_first(state, description),
-    )
-    try:
-        return retrying(attempt)
-    except tenacity.RetryError as error:
-        cause = error.last_attempt.exception()
-        if _may_be_at_fault(cause) or isinstance(unwrapped(cause), _QUEUE_FULL) or _is_applications_error(cause):
-            raise CantBeSent(f"{description} can't be sent: {format_error(cause)}") from cause
-        raise Unpublished(f"{description} could not be sent for {seconds:g} s ({type(cause).__name__})") from cause
+        for attempt in count():
+            try:
+                return call_backend(operation)
+            except (*PERMANENT_ERRORS, SoftTimeLimitExceeded):
+                raise
+            except Exception as error:
+                cause = error
+            suspicious = suspicious + 1 if _may_be_at_fault(cause) else 0
+            if time.monotonic() >= deadline or (suspicious and suspicious % PROBE_AFTER == 0 and is_broker_reachable()):
+                break
+            if attempt == 0:  # log only the type: a broker error may quote the payload
+                log.warning("%s can't be sent now, retrying: %s", description, type(cause).__name__)
+            time.sleep(random.uniform(0, longest_pause))
+            longest_pause = min(2 * longest_pause, _MAX_PAUSE)
     except SoftTimeLimitExceeded as error:
         raise Unpublished(f"{description} could not be sent before the soft time limit") from error
+    if _may_be_at_fault(cause) or isinstance(unwrapped(cause), _QUEUE_FULL) or _is_applications_error(cause):
+        raise CantBeSent(f"{description} can't be sent: {format_error(cause)}") from cause
+    raise Unpublished(f"{description} could not be sent for {seconds:g} s ({type(cause).__name__})") from cause
 
 
 def call_backend[T](operation: Callable[[], T]) -> T:
@@ -156,32 +156,17 @@ def call_backend[T](operation: Callable[[], T]) -> T:
         raise TypeError(f"the result backend rejected a value or a key of the wrong type: {error}") from error
 
 
-class _StopIfRejected(tenacity.stop.stop_base):
-    """Stop retrying when a callback keeps failing although the broker is reachable."""
-
-    def __init__(self) -> None:
-        self.failures = 0
-
-    def __call__(self, state: tenacity.RetryCallState) -> bool:
-        error = state.outcome.exception() if state.outcome is not None else None
-        self.failures = self.failures + 1 if _may_be_at_fault(error) else 0
-        if self.failures < PROBE_AFTER:
-            return False
-        self.failures = 0
-        return is_broker_reachable()
-
-
-def _may_be_at_fault(error: BaseException | None) -> bool:
+def _may_be_at_fault(error: BaseException) -> bool:
     """Return whether the callback may have caused the error, including errors that kombu wrapped."""
     wrapped = unwrapped(error)
-    if wrapped is not None and sqs.is_rejection(wrapped):
+    if sqs.is_rejection(wrapped):
         return True
     return isinstance(wrapped, AMBIGUOUS_ERRORS) or (wrapped is not error and isinstance(wrapped, PERMANENT_ERRORS))
 
 
-def _is_applications_error(error: BaseException | None) -> bool:
+def _is_applications_error(error: Exception) -> bool:
     """Return whether an error is of a kind that routers and overrides raise, but no client of a server does."""
-    if not isinstance(error, Exception) or any(map(_may_be_outage, causes(error))):
+    if any(map(_may_be_outage, causes(error))):
         return False
     path = getattr(sys.modules.get(type(error).__module__), "__file__", None)
     is_missing_row = any(kind.__name__ in ("ObjectDoesNotExist", "NoResultFound") for kind in type(error).__mro__)
@@ -193,12 +178,12 @@ def _may_be_outage(error: BaseException) -> bool:
     return bool(re.search("OSError|Connection|Timeout|Operational|Interface|Unavailable", names))
 
 
-def unwrapped(error: BaseException | None) -> BaseException | None:
+def unwrapped(error: BaseException) -> BaseException:
     """Return the cause of kombu's OperationalError, or any other error unchanged."""
     return error.__cause__ if isinstance(error, OperationalError) and error.__cause__ is not None else error
 
 
-def format_error(error: BaseException | None) -> str:
+def format_error(error: BaseException) -> str:
     """Format an error as its type and message."""
     return f"{type(error).__name__}: {error}" if f"{error}" else type(error).__name__
 
@@ -211,16 +196,6 @@ def is_broker_reachable() -> bool:
             return bool(connection.connected)
     except Exception:
         return False
-
-
-def _is_transient(error: BaseException) -> bool:
-    return isinstance(error, Exception) and not isinstance(error, (*PERMANENT_ERRORS, SoftTimeLimitExceeded))
-
-
-def _log_first(state: tenacity.RetryCallState, description: str) -> None:
-    if state.attempt_number == 1 and state.outcome is not None:
-        # Log only the type: a broker error may quote the payload.
-        log.warning("%s can't be sent now, retrying: %s", description, type(state.outcome.exception()).__name__)
 
 
 # Celery's canvas gets its producer from `app.producer_or_acquire`. Retrying there covers each group member separately,

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-import tenacity
 from amqp.exceptions import FrameSyntaxError, InternalError, NotFound, PreconditionFailed
 from celery import Celery, chain, chord, group, signals
 from celery.canvas import maybe_signature
@@ -150,7 +149,7 @@ def test_ambiguous_error_is_permanent_once_broker_is_reachable(monkeypatch: pyte
         tries.append(time.monotonic())
         raise AttributeError("shape")
 
-    monkeypatch.setattr(tenacity.nap.time, "sleep", lambda seconds: None)
+    monkeypatch.setattr(publishing.time, "sleep", lambda seconds: None)
     with pytest.raises(TypeError, match="a step can't be sent: AttributeError: shape"):
         call_with_retry(do, 600.0, "a step")
     assert len(tries) == 2 * publishing.PROBE_AFTER, "the first probe failed and the second succeeded"
