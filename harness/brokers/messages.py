@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import cache
 from typing import Any
 
 from celery import Celery
@@ -23,7 +22,7 @@ from harness.core.durations import clamp_time
 from harness.core.ids import uuid7_time
 from harness.core.job_ids import CONVERTED_ID, normalize_id
 from harness.core.text import bounded
-lazy from harness.delivery.types import Delivery
+lazy from harness.delivery.types import Delivery  # both load SQLAlchemy
 lazy from harness.store.inbox import Arrival
 
 # Headers of a job's message.
@@ -157,17 +156,10 @@ def _without_marks(headers: dict[Any, Any]) -> dict[Any, Any]:
     }
 
 
-@cache
-def _import_delivery_classes() -> tuple[type[Arrival], type[Delivery]]:
-    """Import these on first use, because they load SQLAlchemy. Repeating an import would slow down every job."""
-    return Arrival, Delivery
-
-
 def build_delivery(
     received: BrokerMessage, service: str, consumer: str | None = None, digest: bytes | None = None
 ) -> Delivery:
     """Build the delivery for a message whose arguments have `digest`. Malformed relay headers are ignored."""
-    arrival_class, delivery_class = _import_delivery_classes()
     headers = received.message.headers
     marks = received.marks
     from_relay = GENERATION in marks
@@ -177,14 +169,14 @@ def build_delivery(
     generation, dispatch, ordered, claim, relay_consumer = map(
         marks.get, (GENERATION, DISPATCH, ORDERED, CLAIM, CONSUMER)
     )
-    task = bounded(task, 255) if isinstance(task, str) and task else NO_TASK
+    task = name_task(task)
     job_id = get_job_id(received)
     unknown = f"{service}/{task}"
     if from_relay and relay_consumer == unknown:
         # A worker that did not know the task wrote this row. No other consumer name is accepted from a message.
         consumer = unknown
     ignored = marks.get(IGNORES, "").split() if from_relay else []
-    arrival = arrival_class(
+    arrival = Arrival(
         service=service,
         consumer=consumer or unknown,
         task=task,
@@ -196,7 +188,7 @@ def build_delivery(
         priority=get_priority(received.message),
         correlation_id=get_correlation_id(headers, received.message.properties, job_id),
     )
-    return delivery_class(
+    return Delivery(
         arrival=arrival,
         generation=_number(generation) if from_relay else None,
         dispatches=(_number(dispatch) or 0) if dispatch else 0,
@@ -229,6 +221,11 @@ def convert_ids(headers: dict[str, Any], fields: dict[str, Any]) -> None:
     headers[CONVERTED_ID] = text
     for name in fields.keys() & {"id", "root_id"}:
         fields[name] = normalize_id(fields[name])
+
+
+def name_task(header: Any) -> str:
+    """Return the name under which a message with this `task` header is stored."""
+    return bounded(header, 255) if isinstance(header, str) and header else NO_TASK
 
 
 def get_priority(message: Message) -> int:
@@ -308,15 +305,10 @@ def serves_highest_first(conf: Any) -> bool:
 
 
 def is_redis_url(url: Any) -> bool:
-    """Return whether this is a Redis, Valkey or Sentinel URL."""
-    return _scheme(url) in ("redis", "rediss", "valkey", "valkeys", "sentinel")
-
-
-def _scheme(url: Any) -> str:
-    """Return the scheme of a URL, or of the first of several failover URLs."""
+    """Return whether this URL, or the first of several failover URLs, is that of Redis, Valkey or Sentinel."""
     first = url[0] if isinstance(url, (list, tuple)) and url else url
-    # Celery defaults to amqp://.
-    return str(first or "amqp").strip().partition(":")[0].partition("+")[0].lower()
+    scheme = str(first).strip().partition(":")[0].partition("+")[0].lower()
+    return scheme in ("redis", "rediss", "valkey", "valkeys", "sentinel")
 
 
 # Bodies
@@ -338,6 +330,14 @@ def decode_payload(message: Message, accept: Any) -> Any:
         body = unpack(body, compression)
     body = _decoded(body, message.content_encoding)
     return loads(body, message.content_type, message.content_encoding, accept=accept)
+
+
+def decode_own(message: Message) -> Any:
+    """Return the body of a message that this process is sending, or None if it cannot be decoded."""
+    try:
+        return decode_payload(message, [message.content_type])
+    except Exception:  # a serializer's decoder can raise anything
+        return None
 
 
 def unpacked_body(message: Message) -> bytes:

@@ -174,9 +174,7 @@ class Callbacks:
         key = self.delivery.key
         combined = {"subtask_type": "everything", "kwargs": steps}
         named = assign_ids(combined, key.consumer, key.job_id, "everything")
-        UnsentRecorder(self.harness, self.delivery, self.job.seconds, "the next steps").record_signature(
-            named, (), unexpected
-        )
+        UnsentRecorder(self.harness, self.delivery, "the next steps").record_signature(named, (), unexpected)
 
     def _resend_errbacks(self) -> None:
         """Resend the errbacks of a dead job, in case the worker that wrote its dead letter died before sending them."""
@@ -242,8 +240,7 @@ class WrongArguments(DeadLettered, TypeError):
 def build_error(reason: str, failure: Failure) -> Exception:
     """Build an exception from a recorded failure, using Celery's own exception type where one applies."""
     if get_backend_state(reason) == states.REVOKED:
-        revoked: Exception = TaskRevokedError(failure.message)
-        return revoked
+        return TaskRevokedError(failure.message)
     # An interrupted external call has the reason `outcome_unknown`, so only the error type identifies the cause.
     by_type = {"TimeLimitExceeded": HardLimit, "WorkerLostError": LostProcess}
     by_reason: dict[str, type[DeadLettered]] = {
@@ -368,7 +365,7 @@ def _send_callbacks(job: FinishedJob, result: Any, is_duplicate: bool) -> Iterat
 
 def _record_unsent_body(job: FinishedJob, result: Any, error: Exception) -> None:
     """Dead-letter the chord's body. The member completed, so nothing else would show that the body never ran."""
-    unsent = UnsentRecorder(job.harness, job.delivery, job.seconds, "the body of the chord")
+    unsent = UnsentRecorder(job.harness, job.delivery, "the body of the chord")
     unsent.record_signature(dict(job.request.chord), ([result],) if step.is_known_result(result) else (), error)
 
 
@@ -398,7 +395,7 @@ def _propagate_failure(job: FinishedJob, mark: Callable[[], None]) -> None:
     if request.chord or _chain_is_in_a_chord(request):
         # Celery sends the body's errbacks only once, so publishing must be retried through an outage.
         description = f"the failure of {request.id} for its chord"
-        unsent = UnsentRecorder(job.harness, job.delivery, job.seconds, "an errback of the chord's body")
+        unsent = UnsentRecorder(job.harness, job.delivery, "an errback of the chord's body")
         with retrying_producer(job.harness.app, job.seconds, description, unsent.record_message):
             call_with_retry(lambda: _log_permanent_errors(job, mark), job.seconds, description)
     else:
@@ -425,8 +422,7 @@ def _log_permanent_errors(job: FinishedJob, operation: Callable[[], None]) -> No
 
 
 def _chain_is_in_a_chord(request: Any) -> bool:
-    chain = request.chain if isinstance(request.chain, (list, tuple)) else ()
-    return any(isinstance(step, dict) and "chord" in step.get("options", {}) for step in chain)
+    return any("chord" in options for options in chords.list_chain_options(request))
 
 
 _EMBEDDED = ("callbacks", "errbacks", "chain", "chord")

@@ -61,7 +61,7 @@ def complete_member(job: FinishedJob, result: Any, is_duplicate: bool, store: Ca
         return not (is_duplicate and redis_chords.is_claimed(backend, request.group))
 
     deadline = time.monotonic() + redis_chords.get_claim_timeout(backend, body) + seconds if is_duplicate else 0.0
-    errbacks = UnsentRecorder(job.harness, job.delivery, seconds, "an errback of the chord's body")
+    errbacks = UnsentRecorder(job.harness, job.delivery, "an errback of the chord's body")
     with retrying_producer(job.harness.app, seconds, description, errbacks.record_message):
         while not call_with_retry(part, seconds, description):
             if time.monotonic() > deadline:
@@ -69,20 +69,22 @@ def complete_member(job: FinishedJob, result: Any, is_duplicate: bool, store: Ca
             time.sleep(_POLL_INTERVAL)
 
 
+def list_chain_options(request: Any) -> list[Any]:
+    """Return the options of the steps that follow a job in its chain."""
+    chain = request.chain if isinstance(request.chain, (list, tuple)) else ()
+    return [step.get("options", {}) for step in chain if isinstance(step, dict)]
+
+
 def assign_chord_errback_ids(request: Any) -> None:
     """Assign deterministic IDs to the errbacks of every chord that would fail with this job."""
-    chain = request.chain if isinstance(request.chain, (list, tuple)) else ()
-    bodies = [request.chord, *(step.get("options", {}).get("chord") for step in chain if isinstance(step, dict))]
-    for body in bodies:
+    for body in (request.chord, *(options.get("chord") for options in list_chain_options(request))):
         if isinstance(body, dict):
             assign_errback_ids(body)
 
 
 def mark_cancelled(backend: Any, request: Any, error: TaskRevokedError) -> None:
     """Store a cancellation for each chord that the job is part of. Its replay overwrites the job's own result."""
-    chain = request.chain if isinstance(request.chain, (list, tuple)) else ()
-    later = [step.get("options", {}) for step in chain if isinstance(step, dict)]
-    for options in ({"chord": request.chord, "group_id": request.group}, *later):
+    for options in ({"chord": request.chord, "group_id": request.group}, *list_chain_options(request)):
         if options.get("chord") and options.get("group_id"):
             backend.store_result(_get_cancellation_id(options["group_id"]), error, REVOKED)
 
@@ -122,7 +124,7 @@ def _wrap_body(job: FinishedJob) -> Any:
 
     def delay(*args: Any, **kwargs: Any) -> None:
         description = f"the body of chord {request.group}"
-        unsent = UnsentRecorder(job.harness, job.delivery, seconds, "the body of the chord")
+        unsent = UnsentRecorder(job.harness, job.delivery, "the body of the chord")
         try:
             with retrying_producer(job.harness.app, seconds, description, unsent.record_message) as producer:
                 failpoint("before_send", request.group)
@@ -168,7 +170,7 @@ def unlock(harness: Runtime, task: Any, original: Callable[..., Any], group: Any
 def _send(harness: Runtime, request: Any, group: Any, body: Any, *args: Any) -> None:
     seconds = harness.settings.timeouts.outage_hold
     description = f"the body of chord {group}"
-    unsent = UnsentRecorder(harness, _delivery(harness, request), seconds, description)
+    unsent = UnsentRecorder(harness, _delivery(harness, request), description)
     try:
         with retrying_producer(harness.app, seconds, description, unsent.record_message) as producer:
             call_with_retry(lambda: body.apply_async(args), seconds, description)

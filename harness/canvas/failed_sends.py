@@ -16,11 +16,19 @@ from kombu.serialization import dumps
 from harness.arguments import marks
 from harness.arguments.digest import arguments_match, conflict_id, json_digest
 from harness.arguments.message import Message, digest, job_key, jsonable
-from harness.brokers.messages import CORRELATION, NO_TASK, ORDERING_KEY, TENANT, decode_arguments, header_string
+from harness.brokers.messages import (
+    CORRELATION,
+    ORDERING_KEY,
+    TENANT,
+    as_bytes,
+    decode_arguments,
+    get_priority,
+    header_string,
+    name_task,
+)
 from harness.canvas.publishing import Incomplete, call_with_retry, format_error, unwrapped
 from harness.core.text import bounded
-from harness.db.database import Database
-from harness.delivery.types import Delivery, JobSpec, Timeouts
+from harness.delivery.types import Delivery
 from harness.failures.failure import Failure, Kind, Reason, classify
 from harness.failures.failure_records import FailureRecord
 from harness.failures.policy import GiveUp, Policy, decide
@@ -31,61 +39,18 @@ from harness.runtime import Runtime, is_job
 from harness.store import inbox
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival, outside_consumer
-from harness.store.store import Store
 
 _PROPERTIES = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id")
 _NOT_REPLAYABLE = "no message could be built, so there is nothing to replay; its arguments are in the payload"
 
 
-@dataclass(frozen=True, slots=True)
-class UnsentCallback:
-    """An unsent callback.
-
-    Attributes:
-        consumer: None unless the callback is a job of this service.
-        matches: Returns whether a stored digest belongs to equivalent arguments.
-        view: The arguments as shown to operators.
-        parent: The `job_id`, `task` and `consumer` of the job that triggered the callback.
-    """
-
-    service: str
-    consumer: str | None
-    task: str
-    job_id: str
-    message: Message
-    digest: bytes | None
-    priority: int
-    tenant: str | None
-    ordering_key: str | None
-    correlation_id: str | None
-    matches: Callable[[bytes], bool]
-    view: Mapping[str, Any]
-    parent: Mapping[str, str]
-
-    @property
-    def arrival(self) -> Arrival:
-        return Arrival(
-            service=self.service,
-            consumer=self.consumer or outside_consumer(self.service, self.task),
-            task=self.task,
-            job_id=self.job_id,
-            message=self.message,
-            digest=self.digest,
-            priority=self.priority,
-            tenant=self.tenant,
-            ordering_key=self.ordering_key,
-            correlation_id=self.correlation_id or self.job_id,
-        )
-
-
+@dataclass
 class UnsentRecorder:
     """Write the dead letter for one callback. `label` is its position, such as "link 0" or "chain"."""
 
-    def __init__(self, harness: Runtime, delivery: Delivery, seconds: float, label: str) -> None:
-        self.harness = harness
-        self.delivery = delivery
-        self.seconds = seconds
-        self.label = label
+    harness: Runtime
+    delivery: Delivery
+    label: str
 
     def record_message(self, body: Any, options: Mapping[str, Any], error: Exception) -> None:
         """Record a message that could not be encoded or that the broker rejected. Raises Unpublished."""
@@ -95,7 +60,7 @@ class UnsentRecorder:
         message = self._message(body, options, headers, properties, self._queue(headers, options))
         exchange = options.get("exchange")
         route = {"exchange": str(getattr(exchange, "name", exchange) or ""), "routing_key": options.get("routing_key")}
-        self._write(message, {"args": args, "kwargs": kwargs, "step": self.label, **route}, error)
+        self._record(message, {"args": args, "kwargs": kwargs, "step": self.label, **route}, error)
 
     def record_signature(self, signature: Mapping[str, Any], args: Sequence[Any], error: Exception) -> None:
         """Record a signature from which Celery could not build a message. Raises Unpublished."""
@@ -123,7 +88,7 @@ class UnsentRecorder:
         # A nested canvas is several messages, so it cannot be stored for replay.
         is_single = signature.get("subtask_type") is None and not isinstance(error, Incomplete)
         message = self._message(body if is_single else None, options, headers, {}, queue)
-        self._write(message, {"args": body[0], "kwargs": body[1], "step": self.label, "options": options}, error)
+        self._record(message, {"args": body[0], "kwargs": body[1], "step": self.label, "options": options}, error)
 
     def is_dead(self, signature: Mapping[str, Any]) -> bool:
         """Return whether this callback already has an open dead letter for being unsendable. Raises Unpublished."""
@@ -131,34 +96,30 @@ class UnsentRecorder:
         task = signature.get("task")
         if not isinstance(job_id, str) or not isinstance(task, str) or signature.get("subtask_type"):
             return False
-        consumer = self._consumer(task) or outside_consumer(self.delivery.arrival.service, task)
-        key = Key(job_key(job_id, b""), consumer)
+        key = Key(job_key(job_id, b""), self._consumer(task))
 
         def read() -> bool:
             with self.harness.database.begin("read_dead_letter", key.job_id) as session:
                 dead_letter = self.harness.store.dead_letters.get_open(session, key)
             return dead_letter is not None and not dead_letter.attempts and not dead_letter.deliveries
 
-        return call_with_retry(read, self.seconds, f"the dead letter of a callback of job {self.delivery.key.job_id}")
+        return self._retry(read)
 
-    def _consumer(self, task: str) -> str | None:
-        spec = self._spec(task)
-        return None if spec is None else spec.consumer
+    def _retry[T](self, operation: Callable[[], T]) -> T:
+        description = f"the dead letter of a callback of job {self.delivery.key.job_id}"
+        return call_with_retry(operation, self.harness.settings.timeouts.outage_hold, description)
 
-    def _spec(self, task: str) -> JobSpec | None:
+    def _consumer(self, task: str) -> str:
         job = self.harness.app.tasks.get(task)
-        return job.spec if is_job(job) else None
+        return job.spec.consumer if is_job(job) else outside_consumer(self.delivery.arrival.service, task)
 
-    def _matches(self, task: str, message: Message) -> Callable[[bytes], bool]:
-        spec = self._spec(task)
-        own_digest = _digest(self.harness.app, message)
-
-        def matches(stored: bytes) -> bool:
-            if spec is None or own_digest is None or stored == own_digest:
-                return stored == own_digest
-            return arguments_match(stored, spec.signature, *decode_arguments(self.harness.app, message))
-
-        return matches
+    def _matches(self, callback: Arrival, stored: bytes) -> bool:
+        """Return whether a stored digest belongs to arguments that are equivalent to the callback's."""
+        if stored == callback.digest:
+            return True
+        app = self.harness.app
+        job = app.tasks.get(callback.task)
+        return is_job(job) and arguments_match(stored, job.spec.signature, *decode_arguments(app, callback.message))
 
     def _message(
         self,
@@ -179,8 +140,7 @@ class UnsentRecorder:
                 data, headers["compression"] = compression.compress(data, method)
         except Exception:
             return Message(b"", None, None, headers, properties, bounded(queue, 255))
-        data = data.encode("utf-8", "surrogatepass") if isinstance(data, str) else bytes(data)
-        return Message(data, content_type, encoding, headers, properties, bounded(queue, 255))
+        return Message(as_bytes(data), content_type, encoding, headers, properties, bounded(queue, 255))
 
     def _queue(self, headers: Mapping[str, Any], options: Mapping[str, Any]) -> str:
         """Choose the queue for a replay. The relay publishes only to queues, never to exchanges."""
@@ -195,53 +155,97 @@ class UnsentRecorder:
         except Exception:
             return str(self.harness.app.conf.task_default_queue)
 
-    def _write(self, message: Message, view: Mapping[str, Any], error: Exception) -> None:
-        harness = self.harness
-        step = self._step(message, view)
-        failure = self._failure(step, error)
-        timeouts = harness.settings.timeouts
-        letter_id = call_with_retry(
-            lambda: write_unsent(harness.database, harness.store, step, failure, self.delivery.worker, timeouts),
-            self.seconds,
-            f"the dead letter of a callback of job {self.delivery.key.job_id}",
-        )
+    def _record(self, message: Message, view: Mapping[str, Any], error: Exception) -> None:
+        """Write and report the dead letter. `view` holds the arguments as they are shown to operators."""
+        callback = self._build_arrival(message, view)
+        failure = self._failure(callback, error)
+        letter_id = self._retry(lambda: self._write_unless_known(callback, view, failure))
         if letter_id is not None:
-            harness.report(build_event(step.arrival, Dead(get_reason(failure), 0, failure, letter_id)))
+            self.harness.report(build_event(callback, Dead(_get_reason(failure), 0, failure, letter_id)))
 
-    def _step(self, message: Message, view: Mapping[str, Any]) -> UnsentCallback:
+    def _build_arrival(self, message: Message, view: Mapping[str, Any]) -> Arrival:
         own = self.delivery.arrival
         headers = message.headers
-        task = headers.get("task")
-        task = bounded(task, 255) if isinstance(task, str) and task else NO_TASK
-        return UnsentCallback(
+        task = name_task(headers.get("task"))
+        job_id = job_key(headers.get("id"), repr(view).encode("utf-8", "replace"))
+        return Arrival(
             service=own.service,
             consumer=self._consumer(task),
             task=task,
-            job_id=job_key(headers.get("id"), repr(view).encode("utf-8", "replace")),
+            job_id=job_id,
             message=message,
             digest=_digest(self.harness.app, message),
-            priority=_to_smallint(message.properties.get("priority")),
+            priority=get_priority(message),
             tenant=header_string(headers.get(TENANT)),
             ordering_key=header_string(headers.get(ORDERING_KEY)),
-            correlation_id=header_string(headers.get(CORRELATION)) or own.correlation_id,
-            matches=self._matches(task, message),
-            view=view,
-            parent={"job_id": own.job_id, "task": own.task, "consumer": own.consumer},
+            correlation_id=header_string(headers.get(CORRELATION)) or own.correlation_id or job_id,
         )
 
-    def _failure(self, step: UnsentCallback, error: Exception) -> Failure:
+    def _failure(self, callback: Arrival, error: Exception) -> Failure:
         """Classify the failure as `broker` if there is a message to replay, otherwise as `undecodable`."""
-        cause = unwrapped(error.__cause__ or error) or error
+        cause = unwrapped(error.__cause__ or error)
         own = self.delivery.arrival
         text = f"{self.label} of job {own.job_id} ({own.task}) can't be sent: {format_error(cause)}"
-        is_replayable = bool(step.message.body)
+        is_replayable = bool(callback.message.body)
         return Failure(
             Kind.broker if is_replayable else Kind.undecodable,
             type(cause).__name__,
             text if is_replayable else f"{text}; {_NOT_REPLAYABLE}",
             classify(error).traceback,
-            f"{step.task}{UNSENT}{type(cause).__name__}",
+            f"{callback.task}{UNSENT}{type(cause).__name__}",
         )
+
+    def _write_unless_known(self, callback: Arrival, view: Mapping[str, Any], failure: Failure) -> int | None:
+        """Return the new dead letter's ID, or None if the callback has already run, is in the inbox or is dead.
+
+        If its ID was already used with different arguments, it is recorded as a `conflict` under a derived ID.
+        """
+        try:
+            return self._write(callback, view, failure)
+        except _AlreadyExists as found:
+            if found.digest is None or callback.digest is None or self._matches(callback, found.digest):
+                return None
+        text = f"{failure.message}; its ID was already used with different arguments, and that job is unaffected"
+        conflict = Failure(Kind.conflict, failure.error_type, text, failure.traceback, "conflict")
+        try:
+            return self._write(replace(callback, job_id=conflict_id(callback.job_id, callback.digest)), view, conflict)
+        except _AlreadyExists:
+            return None  # this conflict is a dead letter already
+
+    def _write(self, callback: Arrival, view: Mapping[str, Any], failure: Failure) -> int | None:
+        """Write a callback's fence, dead letter and audit entry in one transaction.
+
+        Raises:
+            DatabaseUnavailable: PostgreSQL cannot be reached.
+            DBAPIError: Another transaction held the fence past the lock timeout.
+        """
+        store = self.harness.store
+        own = self.delivery.arrival
+        parent = {"job_id": own.job_id, "task": own.task, "consumer": own.consumer}
+        key = Key(callback.job_id, callback.consumer)
+        entry: FailureRecord = {
+            **failure.to_dict(),
+            "at": datetime.now(UTC).isoformat(timespec="milliseconds"),
+            "attempt": 0,
+            "worker": self.delivery.worker,
+            "parent": parent,
+        }
+        with self.harness.database.begin("unsent_step", callback.job_id) as session:
+            wait = self.harness.settings.timeouts.fence_wait_ms
+            if not store.fence.take(session, key, FenceState.DEAD, relayed=False, digest=callback.digest, wait_ms=wait):
+                fence = store.fence.get(session, key)
+                raise _AlreadyExists(None if fence is None else fence.digest)
+            if (row := store.inbox.find(session, key)) is not None:
+                raise _AlreadyExists(row.digest or json_digest(row.message))
+            return store.dead_letters.record(
+                session,
+                callback,
+                _get_reason(failure),
+                [entry],
+                deliveries=0,
+                payload=jsonable({**view, "parent": parent}),
+                details={"comes_after": own.job_id},
+            )
 
 
 def _storable(values: dict[str, Any]) -> dict[str, Any]:
@@ -262,37 +266,6 @@ def _digest(app: Any, message: Message) -> bytes | None:
         return None
 
 
-def _to_smallint(value: object) -> int:
-    return value if type(value) is int and -32_768 <= value <= 32_767 else 0
-
-
-def write_unsent(
-    database: Database, store: Store, step: UnsentCallback, failure: Failure, worker: str, timeouts: Timeouts
-) -> int | None:
-    """Write a callback's fence, dead letter and audit entry in one transaction.
-
-    If its ID was already used with different arguments, it is recorded as a `conflict` under a derived ID.
-
-    Returns:
-        The dead letter's ID, or None if the callback has already run, is in the inbox or is dead.
-
-    Raises:
-        DatabaseUnavailable: PostgreSQL cannot be reached.
-        DBAPIError: Another transaction held the fence past the lock timeout.
-    """
-    try:
-        return _write(database, store, step, step.job_id, failure, worker, timeouts)
-    except _AlreadyExists as found:
-        if found.digest is None or step.digest is None or step.matches(found.digest):
-            return None
-    text = f"{failure.message}; its ID was already used with different arguments, and that job is unaffected"
-    other = Failure(Kind.conflict, failure.error_type, text, failure.traceback, "conflict")
-    try:
-        return _write(database, store, step, conflict_id(step.job_id, step.digest), other, worker, timeouts)
-    except _AlreadyExists:
-        return None  # this conflict is a dead letter already
-
-
 class _AlreadyExists(Exception):
     """Roll back because a job with this ID exists. `digest` is its argument digest, if known."""
 
@@ -300,44 +273,7 @@ class _AlreadyExists(Exception):
         self.digest = digest
 
 
-def _write(
-    database: Database,
-    store: Store,
-    step: UnsentCallback,
-    job_id: str,
-    failure: Failure,
-    worker: str,
-    timeouts: Timeouts,
-) -> int | None:
-    arrival = replace(step.arrival, job_id=job_id)
-    key = Key(job_id, arrival.consumer)
-    reason = get_reason(failure)
-    entry: FailureRecord = {
-        **failure.to_dict(),
-        "at": datetime.now(UTC).isoformat(timespec="milliseconds"),
-        "attempt": 0,
-        "worker": worker,
-        "parent": dict(step.parent),
-    }
-    with database.begin("unsent_step", job_id) as session:
-        wait = timeouts.fence_wait_ms
-        if not store.fence.take(session, key, FenceState.DEAD, relayed=False, digest=step.digest, wait_ms=wait):
-            fence = store.fence.get(session, key)
-            raise _AlreadyExists(None if fence is None else fence.digest)
-        if (row := store.inbox.find(session, key)) is not None:
-            raise _AlreadyExists(row.digest or json_digest(row.message))
-        return store.dead_letters.record(
-            session,
-            arrival,
-            reason,
-            [entry],
-            deliveries=0,
-            payload=jsonable({**step.view, "parent": dict(step.parent)}),
-            details={"comes_after": step.parent["job_id"]},
-        )
-
-
-def get_reason(failure: Failure) -> Reason:
+def _get_reason(failure: Failure) -> Reason:
     """Return the dead letter reason for a failure."""
     verdict = decide(failure, 1, Policy())
     assert isinstance(verdict, GiveUp), "an unsendable callback is never retried automatically"

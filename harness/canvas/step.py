@@ -63,8 +63,7 @@ class FinishedJob:
             args: The arguments that `operation` adds, for the dead letter.
             operation: Publishes the signature.
             is_duplicate: True for a duplicate delivery. Callbacks that are already dead letters are skipped, so that a
-            message
-                with many of them makes progress even if its process is killed repeatedly.
+                message with many of them makes progress even if its process is killed repeatedly.
             **options: The options that `operation` adds, for the dead letter.
 
         Returns:
@@ -73,30 +72,29 @@ class FinishedJob:
         Raises:
             Unpublished: The broker remained unavailable.
         """
-        unsent = UnsentRecorder(self.harness, self.delivery, self.seconds, label)
+        unsent = UnsentRecorder(self.harness, self.delivery, label)
         key = self.delivery.key
-        named = signature
+
+        def name() -> Signature:
+            if not isinstance(signature, dict):
+                raise TypeError(f"A callback must be a signature, got {type(signature).__name__}")
+            return assign_ids(signature, key.consumer, key.job_id, *label.split())
 
         def send() -> None:
-            nonlocal named
-            named = assign_ids(_as_signature(signature), key.consumer, key.job_id, *parse_position(label))
-            operation(maybe_signature(named, app=self.harness.app))
+            operation(maybe_signature(name(), app=self.harness.app))
 
         description = f"a callback of job {self.request.id}"
         try:
-            if is_duplicate and unsent.is_dead(
-                assign_ids(_as_signature(signature), key.consumer, key.job_id, *parse_position(label))
-            ):
-                return self._log_unsent(
-                    CantBeSent(f"{label} of job {key.job_id} was dead-lettered by an earlier delivery")
-                )
+            if is_duplicate and unsent.is_dead(name()):
+                text = f"{label} of job {key.job_id} was dead-lettered by an earlier delivery"
+                return self._log_unsent(CantBeSent(text))
             with retrying_producer(self.harness.app, self.seconds, description, unsent.record_message) as producer:
                 failpoint("before_send", self.request.id)
                 call_with_retry(send, self.seconds, description)
                 failpoint("after_send", self.request.id)
             return self._log_unsent(producer.permanent_error)
         except PERMANENT_ERRORS as error:
-            sig = named if isinstance(named, dict) else {}
+            sig = signature if isinstance(signature, dict) else {}
             unsent.record_signature({**sig, "options": {**(sig.get("options") or {}), **options}}, args, error)
             return self._log_unsent(error)
 
@@ -108,7 +106,9 @@ class FinishedJob:
 
     def is_stored(self) -> bool:
         """Return whether the job's result belongs in a result backend."""
-        return not isinstance(self.backend, DisabledBackend) and not self._ignored()
+        requested = vars(self.request).get("ignore_result")  # Context has a class-level default
+        is_ignored = getattr(self.task, "ignore_result", False) if requested is None else requested
+        return not isinstance(self.backend, DisabledBackend) and not is_ignored
 
     def has_result(self) -> bool:
         """Return whether the result backend has a success under the job's ID."""
@@ -137,16 +137,6 @@ class FinishedJob:
             kind = type(error).__name__
             log.warning("could not store the outcome of job %s in the result backend: %s", self.request.id, kind)
 
-    def _ignored(self) -> bool:
-        requested = vars(self.request).get("ignore_result")  # Context has a class-level default
-        return bool(getattr(self.task, "ignore_result", False) if requested is None else requested)
-
-
-def _as_signature(signature: Any) -> Any:
-    if not isinstance(signature, dict):
-        raise TypeError(f"A callback must be a signature, got {type(signature).__name__}")
-    return signature
-
 
 # Celery gives a link a random ID each time it fires. Derived IDs let the fence deduplicate a resent callback instead.
 # Chain steps and chord members keep the IDs that the producer assigned.
@@ -154,12 +144,6 @@ def _as_signature(signature: Any) -> Any:
 
 _NAMESPACE = UUID("6c0f0d3c-51c2-5e0b-9f1e-0f6f6f1c7a3e")
 Signature = MutableMapping[str, Any]
-
-
-def parse_position(label: str) -> tuple[object, ...]:
-    """Split a position such as "link 0" into the components that its IDs derive from."""
-    kind, _, position = label.partition(" ")
-    return (kind, position) if position else (kind,)
 
 
 def assign_ids(signature: Signature, *path: object) -> Signature:
