@@ -22,14 +22,11 @@ def install(app: Celery, find_sink: Callable[[], object], tracks_tasks: Callable
     if getattr(app.amqp_cls, "func", None) is not _create_amqp:  # a pickled copy of an app already has it
         app.amqp_cls = partial(_create_amqp, app.amqp_cls)
     if (made := vars(app).get("amqp")) is not None:
-        made.__class__ = _extend(type(made))
+        current: type = type(made)
+        made.__class__ = amqp_class(current)
         vars(made).pop("send_task_message", None)
         made._producer_pool = app._pool = None
 
 
 def _create_amqp(base: str | type, app: Celery) -> Any:
-    return _extend(symbol_by_name(base))(app=app)
-
-
-def _extend(base: type) -> Any:
-    return amqp_class(base)
+    return amqp_class(symbol_by_name(base))(app=app)

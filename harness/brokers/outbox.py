@@ -1,5 +1,6 @@
 """Store a captured message together with its route, and publish it later exactly as Celery would have."""
 
+from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -9,7 +10,7 @@ from kombu import Exchange, Producer, Queue, binding
 
 from harness.arguments.message import Message
 from harness.brokers.capture import Captured
-from harness.brokers.messages import decode_payload, parse_timestamp
+from harness.brokers.messages import decode_own, parse_timestamp
 from harness.brokers.properties import ROUTE, without_foreign_user
 lazy from harness.brokers.sending import publish  # late, because importing it creates Celery's loggers
 
@@ -53,17 +54,9 @@ def get_publish_time(captured: Captured) -> datetime | None:
     )
     if captured.task is None or delayed_by_broker:  # that delay would be added to the wait
         return None
-    fields = message.headers if "task" in message.headers else _read_protocol_1(message)
-    eta = parse_timestamp(fields.get("eta"))
+    fields = message.headers if "task" in message.headers else decode_own(message)  # protocol 1
+    eta = parse_timestamp(fields.get("eta")) if isinstance(fields, Mapping) else None
     return eta - AHEAD_OF_ETA if eta is not None and eta > datetime.now(UTC) + AHEAD_OF_ETA else None
-
-
-def _read_protocol_1(message: Message) -> dict[str, Any]:
-    """Return the fields in the body of a message that this process has just serialised."""
-    try:
-        return dict(decode_payload(message, [message.content_type]))
-    except Exception:
-        return {}
 
 
 def is_application_message(task: str, message: Message) -> bool:

@@ -281,53 +281,40 @@ class Confirmed:
         self.connection = connection
         self.producer = producer
         self.broken = False
-        self._confirms = _Confirms(producer.channel)
-
-    def send(self, rows: Sequence[InboxRow], sent: PublishResult) -> Sequence[InboxRow]:
-        """See `Sender.send`. An encoding error breaks the channel and ends the batch."""
-        rest: Sequence[InboxRow] = ()
-        for number, row in enumerate(rows):
-            self._confirms.expect(row)
-            try:
-                publish_row(self.producer, row)
-            except ENCODING_ERRORS as error:
-                self._confirms.forget(row)
-                sent.refused[row.id] = _reject_unencodable(row, error)
-                self.broken = True
-                rest = rows[number + 1 :]
-                break
-        try:
-            while self._confirms.open:
-                self.connection.drain_events(timeout=CONFIRM_TIMEOUT)
-        finally:
-            self._confirms.move_to(sent)
-        return rest
-
-
-class _Confirms:
-    """Track a channel's publisher confirms. `open` holds the unconfirmed rows by sequence number."""
-
-    def __init__(self, channel: amqp.Channel) -> None:
-        self.open: dict[int, InboxRow] = {}
-        self._number = 0
+        #: The unconfirmed rows by their sequence numbers, which start at 1.
+        self._open: dict[int, InboxRow] = {}
+        self._published = 0
         self._confirmed: list[InboxRow] = []
         self._refused: list[InboxRow] = []
         self._returned: set[tuple[Any, ...]] = set()
+        channel = producer.channel
         channel.events["basic_ack"].add(self._on_ack)
         channel.events["basic_nack"].add(self._on_nack)
         channel.events["basic_return"].add(self._on_return)
         channel.confirm_select()
 
-    def expect(self, row: InboxRow) -> None:
-        """Register the row that is published next. Sequence numbers start at 1."""
-        self._number += 1
-        self.open[self._number] = row
+    def send(self, rows: Sequence[InboxRow], sent: PublishResult) -> Sequence[InboxRow]:
+        """See `Sender.send`. An encoding error breaks the channel and ends the batch."""
+        rest: Sequence[InboxRow] = ()
+        for number, row in enumerate(rows):
+            self._published += 1
+            self._open[self._published] = row
+            try:
+                publish_row(self.producer, row)
+            except ENCODING_ERRORS as error:
+                del self._open[self._published]
+                sent.refused[row.id] = _reject_unencodable(row, error)
+                self.broken = True
+                rest = rows[number + 1 :]
+                break
+        try:
+            while self._open:
+                self.connection.drain_events(timeout=CONFIRM_TIMEOUT)
+        finally:
+            self._move_to(sent)
+        return rest
 
-    def forget(self, row: InboxRow) -> None:
-        """Unregister the last row, which could not be published."""
-        self.open.pop(self._number)
-
-    def move_to(self, sent: PublishResult) -> None:
+    def _move_to(self, sent: PublishResult) -> None:
         """Move the results received so far into `sent`."""
         for row in self._confirmed:
             if self._returned and _identity(build_headers(row), row.message.body) in self._returned:
@@ -353,8 +340,8 @@ class _Confirms:
         self._refused += self._answered(tag, multiple)
 
     def _answered(self, tag: int, multiple: bool) -> list[InboxRow]:
-        tags = [number for number in self.open if number <= tag] if multiple else [tag]
-        return [self.open.pop(number) for number in tags if number in self.open]
+        tags = [number for number in self._open if number <= tag] if multiple else [tag]
+        return [self._open.pop(number) for number in tags if number in self._open]
 
     def _on_return(self, error: Any, exchange: Any, routing_key: Any, message: Any) -> None:
         """Record an unroutable message. The broker returns it before confirming it."""

@@ -250,7 +250,6 @@ class RedisChannel(RecordsQueue, kombu_redis.Channel):
         return self.qos.batched_acks()  # type: ignore[no-any-return]
 
     def _get_client(self) -> Any:
-        super()._get_client()  # checks the redis-py version
         if self.global_keyprefix:
             return partial(PrefixedClient, sep=self.sep, global_keyprefix=self.global_keyprefix)
         return partial(Client, sep=self.sep)

@@ -81,15 +81,10 @@ class ChannelHeartbeat:
             self._next = 0.0
             self.send_if_due()
             if self._in_thread:
-                self.start_thread()
+                threading.Thread(target=self._run, name="harness-heartbeats", daemon=True).start()
                 if is_green():  # that thread is a greenlet
                     start_native_thread(self._cover_blocked_hub)
         return f"{self.name}:{uuid4().hex}"
-
-    def start_thread(self) -> None:
-        """Send heartbeats from a background thread until the channel closes."""
-        if self.timeout:
-            threading.Thread(target=self._run, name="harness-heartbeats", daemon=True).start()
 
     def check(self) -> None:
         """Raise the pending connection error, if any, then call `send_if_due`."""

@@ -13,7 +13,7 @@ from harness.arguments.message import Message as StoredMessage
 from harness.brokers.capture import Captured, task_name
 from harness.brokers.group_batch import ACCEPTING
 from harness.brokers.header_types import restore_types
-from harness.brokers.messages import DELIVERY_PROPERTIES, SENT_TO, as_bytes, decode_payload
+from harness.brokers.messages import DELIVERY_PROPERTIES, SENT_TO, as_bytes, decode_own
 from harness.brokers.postgresql import SCHEME, check_size
 from harness.core.errors import NoRoute, UsageError
 from harness.core.text import pluralize, with_app
@@ -126,7 +126,7 @@ class Channel(virtual.Channel):
     def _broadcast(self, payload: Payload, exchange: str, routing_key: str) -> None:
         check_size(self.harness.app.conf, task_name(None, payload["headers"]), len(payload["body"]))
         if exchange.endswith(".pidbox") and not exchange.startswith("reply."):
-            self.connection.call(partial(record_revocation, self.harness, _decode(self._to_message("", payload))))
+            self.connection.call(partial(record_revocation, self.harness, decode_own(self._to_message("", payload))))
         self._inplace_augment_message(payload, exchange, routing_key)
         if pump := Pump.of_worker(self.harness):
             dumps([payload["headers"], payload["properties"]])  # an error belongs to the sender, not to the batch
@@ -146,7 +146,7 @@ class Channel(virtual.Channel):
         message = self._to_message(queue, payload)
         if exchange:
             message.properties[SENT_TO] = [exchange, routing_key]
-        task = task_name(None, message.headers) or task_name(_decode(message), None)  # protocol 1 has it in the body
+        task = task_name(None, message.headers) or task_name(decode_own(message), None)  # protocol 1 has it in the body
         milliseconds = payload["properties"].get("expiration")
         return self._route_to(queue, task, message, milliseconds and int(milliseconds) / 1000)
 
@@ -324,11 +324,3 @@ _LEFT = (
     "They are scheduled, retried, replayed, held by a worker or sent by another service, and will still run. To empty "
     "a copy of a database, run: celery -A yourapp harness empty-copy NAME"
 )
-
-
-def _decode(message: StoredMessage) -> Any:
-    """Return the body of a message that this process is sending, or None if it cannot be decoded."""
-    try:
-        return decode_payload(message, [message.content_type])
-    except Exception:
-        return None

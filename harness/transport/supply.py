@@ -1,7 +1,7 @@
 """Lease one service's due jobs and messages for a feed, with the relay's `InboxDispatcher`."""
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -159,7 +159,9 @@ class Supply:
             lease = Lease(row.id, row.job_id, row.generation, True)
             message = load_message(row)
             headers = mark_released(message.headers) if row.relay_error == RELEASED else message.headers
-            properties = _select(message.properties, message.properties.keys() - {ROUTE})
+            properties = {
+                name: value for name, value in message.properties.items() if name != ROUTE and value is not None
+            }
             self._deliver(lease, replace(message, headers=headers, properties=properties), row.dispatches > 0)
         return len(rows), len(rows) >= room or self._outbox.has_more
 
@@ -168,7 +170,3 @@ def search(harness: Runtime, supplies: Sequence[Supply], horizon: float) -> floa
     """Find the supplies' due lanes. Return the seconds after which more are due, or else at least `horizon`."""
     progress = {service: state for supply in supplies for service, state in supply.progress.items()}
     return search_lanes(harness.database, harness.store, progress, horizon)
-
-
-def _select(properties: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
-    return {name: value for name in names if (value := properties.get(name)) is not None}

@@ -39,7 +39,7 @@ class ResubscribingQoS(QoS):
         return pcount
 
     def _has_room(self, wanted: int) -> bool:
-        limit = getattr(self, "max_prefetch", None)  # `worker_eta_task_limit`
+        limit = self.max_prefetch  # `worker_eta_task_limit`
         return 0 < wanted > len(worker_state.reserved_requests) and (limit is None or self.value < limit)
 
     def _resubscribe(self, count: int) -> None:

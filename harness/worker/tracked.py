@@ -31,8 +31,6 @@ class RunCopy:
 class Tracked:
     """The request of a tracked task. `harness.features.tracking` implements it."""
 
-    is_tracked = True
-
     @property
     def has_row(self) -> bool:
         """Whether `tracked_runs` lists this run until it finishes."""

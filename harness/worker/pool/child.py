@@ -59,11 +59,7 @@ from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Expir
 from harness.runtime import Runtime
 from harness.transaction.transaction import CURRENT
 from harness.transaction.types import ReturnedObjects
-from harness.worker.pool.hooks import (
-    call_hooks,
-    get_tracer,
-    pool_is_ending,
-)
+from harness.worker.pool.hooks import call_hooks, get_tracer, pool_is_ending
 from harness.worker.reporting import monitoring
 
 log = logging.getLogger("harness")

@@ -67,7 +67,7 @@ def _guard_before_start(job: JobTask) -> Iterator[None]:
     It skips a message which no other hook would follow. Its error is kept for the attempt, because the tracer would end
     the call without an outcome.
     """
-    if not _has_own_hook(job, "before_start"):
+    if not overrides(type(job), "before_start", JobTask):
         yield
         return
     hook = job.before_start
@@ -101,11 +101,6 @@ def _replaces_last_retry(error: BaseException) -> bool:
     handled = error.__context__
     has_own_rule = isinstance(error, Retry | JobError) or has_requested_retry(error)
     return handled is not None and has_requested_retry(handled) and not has_own_rule
-
-
-def _has_own_hook(job: JobTask, name: str) -> bool:
-    """Return whether the job or one of the application's base classes defines a hook."""
-    return overrides(type(job), name, JobTask)
 
 
 class _JobTraceInfo(trace.TraceInfo):

@@ -7,13 +7,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from celery.concurrency.base import BasePool
 from celery.concurrency.prefork import TaskPool as PreforkPool
-lazy from celery.concurrency.base import BasePool
 lazy from celery.worker.consumer import Consumer
 
-from harness.brokers.messages import (
-    BrokerMessage,
-)
+from harness.brokers.messages import BrokerMessage
 from harness.core.failpoints import failpoint
 from harness.db.timeouts.orphans import OwnTransaction
 from harness.failures.failure import Failure

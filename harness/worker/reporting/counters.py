@@ -254,17 +254,13 @@ class EventCounter:
 
     def __call__(self, event: Event) -> None:
         with self._lock:
-            self._count(event)
-
-    def _count(self, event: Event) -> None:
-        for key, amount in _counted(event):
-            self.counts.add(key, amount)
-        if isinstance(event, outcome.MessageReceived) and event.age is not None:
-            self.counts.observe((SOURCE_DELAY, event.service, event.source), event.age)
-        if isinstance(event, outcome.Relayed):
-            for seconds in event.delays:
-                self.counts.observe((RELAY_DELAY, event.service), seconds)
-        if self.counts.numbers or self.counts.histograms:
+            for key, amount in _counted(event):
+                self.counts.add(key, amount)
+            if isinstance(event, outcome.MessageReceived) and event.age is not None:
+                self.counts.observe((SOURCE_DELAY, event.service, event.source), event.age)
+            if isinstance(event, outcome.Relayed):
+                for seconds in event.delays:
+                    self.counts.observe((RELAY_DELAY, event.service), seconds)
             self.counts.send(self.pipe)
 
 
@@ -277,9 +273,8 @@ def _counted(event: Event) -> Iterable[tuple[Key, float]]:
         case outcome.MessageDuplicate():
             yield (RECEIVED, event.service, event.source, "duplicate"), 1
         case outcome.Reclaimed():
-            yield from (
-                ((RECLAIMED, event.service, event.source, what), getattr(event, what)) for what in RECLAIM_STATES
-            )
+            for what in RECLAIM_STATES:
+                yield (RECLAIMED, event.service, event.source, what), getattr(event, what)
         case outcome.Replayed():
             yield (REPLAYED, event.service), 1
         case outcome.Discarded():

@@ -10,7 +10,7 @@ from celery import Task
 from celery.app.trace import LOG_SUCCESS
 
 from harness.arguments.message import job_key
-from harness.brokers.messages import NO_TASK, REPLAY, BrokerMessage
+from harness.brokers.messages import REPLAY, BrokerMessage, name_task
 from harness.core.text import bounded
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.failures.failure import Failure, Reason
@@ -86,10 +86,9 @@ def send_received(eventer: Any, headers: Mapping[str, Any]) -> None:
 def build_message_events(received: BrokerMessage, event: MonitorEvent | None) -> Iterator[MonitorEvent]:
     """Yield the events for a message that never became a request, under its dead letter's job ID."""
     uuid = {"uuid": job_key(received.header("id"), received.message.body)}
-    task = received.header("task")
     headers = received.message.headers
     about = {
-        "name": bounded(task, 255) if isinstance(task, str) and task else NO_TASK,
+        "name": name_task(received.header("task")),
         "args": _text(headers.get("argsrepr")),
         "kwargs": _text(headers.get("kwargsrepr")),
         "retries": retries if type(retries := headers.get("retries")) is int else None,
