@@ -1,6 +1,6 @@
 """`Alert`, and helpers for its severity and links."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from harness.settings import Settings
@@ -51,6 +51,11 @@ class Alert:
     scope: AlertScope = AlertScope()
     is_pending: bool = False
     is_tentative: bool = False
+
+    def with_link(self, settings: Settings, path: str, command: str) -> Alert:
+        """Return a copy that links to a page of the console, and whose last line names that page and a command."""
+        lines = (*self.lines, f"See {format_pointer(settings, path, command)}")
+        return replace(self, lines=lines, url=build_url(settings, path))
 
 
 def get_stall_severity(settings: Settings, subject: str, task: str | None = None, default: str = "normal") -> str:

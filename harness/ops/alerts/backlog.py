@@ -8,7 +8,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from harness.core.text import bounded, pluralize
-from harness.ops.alerts.alert import SEVERITIES, Alert, AlertScope, build_url, format_pointer, get_stall_severity
+from harness.ops.alerts.alert import SEVERITIES, Alert, AlertScope, get_stall_severity
 from harness.ops.alerts.explanations import find_causes
 from harness.ops.alerts.missed import WatchedEntries
 from harness.ops.alerts.queries import Alerts
@@ -62,12 +62,10 @@ def find_backlog_alerts(
                 f"Overdue: {bounded(', '.join(overdue), 1000)}." if overdue else "The latest periodic runs were late.",
                 *([f"Also sent to this queue: {bounded(', '.join(others), 1000)}."] if others else []),
                 "What to do: add workers, look for long runs, or give the periodic tasks a queue of their own.",
-                f"See {format_pointer(settings, '/', 'celery -A yourapp harness status')}",
             ),
             len(overdue) or open_[subject]["count"],
-            build_url(settings, "/"),
             scope=AlertScope(queues=frozenset([queue.name])),
-        )
+        ).with_link(settings, "/", "celery -A yourapp harness status")
 
 
 def _is_still_slow(queue: QueueState, workers: Sequence[dict[str, Any]]) -> bool:

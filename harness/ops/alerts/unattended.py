@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.durations import format_duration
 from harness.core.text import pluralize
-from harness.ops.alerts.alert import Alert, AlertScope, build_url, format_pointer, get_stall_severity
+from harness.ops.alerts.alert import Alert, AlertScope, get_stall_severity
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.store.monitoring.activity import Activity
@@ -70,13 +70,11 @@ def find_unattended_alerts(session: Session, harness: Runtime, queues: list[Queu
                 (
                     f"What happened: nothing has consumed it for {waited}.",
                     "What to do: start or restart a worker for it, or correct the route of its tasks.",
-                    f"See {format_pointer(settings, '/', 'celery -A yourapp harness status')}",
                 ),
                 row["depth"],
-                build_url(settings, "/"),
                 scope=AlertScope(queues=frozenset([name])),
                 is_pending=row["seen_at"] - row["since"] <= grace,
-            )
+            ).with_link(settings, "/", "celery -A yourapp harness status")
 
 
 def _get_history(queue: QueueState, known: dict[str, Any], now: datetime, grace: timedelta) -> dict[str, Any]:
