@@ -36,7 +36,7 @@ def find_backlog_alerts(
     workers = Activity(settings.schema_name).live_workers(session, settings.service)
     entries = harness.store.get(WatchedEntries).read(session, settings.service).values()
     # After an outage, the workers get as long to catch up as any other symptom does.
-    held = {subject for subject, row in open_.items() if (row.get("held_until") or now) > now}
+    held = {subject for subject, row in open_.items() if (row["held_until"] or now) > now}
     for queue in queues:
         subject = f"backlog:{queue.name}"
         delayed = [alert for alert in missed if queue.name in alert.scope.queues]

@@ -41,7 +41,7 @@ def reconcile(session: Session, harness: Runtime, found: Iterable[Alert], kinds:
             if alert.is_tentative:
                 alerts.explain(session, number, None, SETTLE)
         elif (row["severity"], row["title"], row["count"]) != (alert.severity, alert.title, alert.count):
-            if "peak" in row and alert.count < row["count"]:
+            if alert.count < row["count"]:
                 alerts.keep_peak(session, row["id"])
             alerts.change(session, row["id"], alert.severity, alert.title, alert.count)
     resolved = [row for subject, row in open_.items() if subject not in current and subject.partition(":")[0] in kinds]
@@ -79,11 +79,11 @@ class _Notifier:
         channels = [channel for channel in self.settings.alerts if get_events(channel)]
         informed = [each for each in channels if any(self._covers(cause, alert, each) for cause in causes)]
         explained_by = next((cause.subject for cause in causes if not cause.is_pending), None)
-        if informed or explained_by != row.get("explained_by"):
+        if informed or explained_by != row["explained_by"]:
             self.alerts.explain(self.session, row["id"], explained_by, SETTLE if informed else None)
         if self._is_silenced(alert):
             return
-        is_settling = not informed and (row.get("held_until") or self.now) > self.now
+        is_settling = not informed and (row["held_until"] or self.now) > self.now
         for channel in channels:
             before = self._get_notified(alert)
             if (channel.label, OPENED) not in before:
@@ -151,7 +151,7 @@ def _needs_update(channel: AlertChannel, count: int, reported: int, age: float) 
 
 
 def _get_peak_title(row: Any) -> str:
-    return str(row["peak_title"] if (row.get("peak") or 0) > row["count"] else row["title"])
+    return str(row["peak_title"] if (row["peak"] or 0) > row["count"] else row["title"])
 
 
 #: Closing messages by kind, for alerts that can close while dead letters are open.

@@ -39,15 +39,15 @@ _FREE_TEXT = Diagnosis(
 )
 def history(facts: Facts) -> Iterator[Observation]:
     settings = facts.settings
-    if not settings.history or facts.database is None or facts.database.revision is None:
+    if not settings.history or facts.server.revision is None:
         return
-    if (usage := facts.database.history) is None:
+    if (usage := facts.server.history) is None:
         yield _UNUSABLE, "The table run_batches is missing, or this role may not use it."
         return
     if not tracked_tasks(facts.harness) and all(name.startswith("harness.") for name in facts.harness.jobs()):
         yield _NOTHING_TRACKED, "The history is on, but the app has no jobs and tracks no tasks."
     is_default = settings.history is True and settings.history_arguments is None
-    if is_default and (tasks := _find_free_text(facts, facts.database.recent_runs)):
+    if is_default and (tasks := _find_free_text(facts, facts.server.recent_runs)):
         yield _FREE_TEXT, f"Recent records hold free text from the arguments of {', '.join(tasks)}."
     limit = _format_size(settings.history_max_bytes)
     kept = format_duration(settings.history_ttl)

@@ -29,11 +29,10 @@ def has_history(scope: Scope) -> bool:
 
 
 def is_history_denied(scope: Scope) -> bool:
-    """Return whether the history is on and has its table, but this role may not erase from it."""
+    """Return whether the history is on, but this role may not erase from it."""
     batches = scope.store.get(RunBatches)
     with scope.begin() as session:
-        exists = scope.harness.settings.history and batches.is_available(session, "")
-        return exists and not batches.is_available(session, "SELECT, UPDATE")
+        return bool(scope.harness.settings.history) and not batches.is_available(session, "SELECT, UPDATE")
 
 
 def count_runs(scope: Scope, subject: Subject, lineage: Lineage | None) -> int:

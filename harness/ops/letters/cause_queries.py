@@ -226,12 +226,6 @@ class Causes:
     def _parsed_find(self) -> TextClause:
         return text(self._find)
 
-    def get(
-        self, session: Session, service: str, cause_id: int, tenants: Iterable[str | None] | None = None
-    ) -> Cause | None:
-        """Return a cause, or None if it is unknown or has no dead letters in these tenants."""
-        return next(iter(self.find(session, service, tenants, ids=[cause_id])), None)
-
     def bars(
         self,
         session: Session,

@@ -64,7 +64,7 @@ def find_stopped_work(harness: Runtime) -> list[Part]:
     finally:
         database.dispose()
     shown = {subject for subject in opened if subject.partition(":")[0] in STALL_KINDS or subject == NO_WORKER}
-    causes = {subject: opened.get(opened[subject].get("explained_by") or "") for subject in shown}
+    causes = {subject: opened.get(opened[subject]["explained_by"] or "") for subject in shown}
     parts = []
     for subject in sorted(shown, key=lambda each: (causes[each] is not None, each)):
         why = f" (caused by {cause['title']})" if (cause := causes[subject]) else ""

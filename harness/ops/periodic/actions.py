@@ -1,14 +1,10 @@
 """Prune, sweep and migrate a service's tables."""
 
-from __future__ import annotations
-
 import logging
 import math
-from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING
 
 from sqlalchemy.exc import DBAPIError
 
@@ -39,9 +35,6 @@ from harness.store.pruning import BATCH, FeaturePruners, PruneRun
 lazy from harness.ops.erasing.erasure import expire_messages  # loads most operations
 lazy from harness.schema import migrations  # workers never load Alembic
 
-if TYPE_CHECKING:
-    from harness.schema.migrations import LockTimeouts
-
 log = logging.getLogger("harness")
 
 #: Seconds that a scheduled sweep may take, however short its interval is.
@@ -68,7 +61,7 @@ class Maintenance(Collaborator):
         self.scope.require_everything()
         return migrations.current_revision(self.scope.database, self.store.schema)
 
-    def migrate(self, timeouts: LockTimeouts, *, down: str | None = None) -> None:
+    def migrate(self, timeouts: migrations.LockTimeouts, *, down: str | None = None) -> None:
         """Upgrade the tables, or downgrade them to the revision `down`. Requires every permission."""
         self.scope.require_everything(*Permission)
         if down is None:
@@ -77,9 +70,7 @@ class Maintenance(Collaborator):
             migrations.downgrade(self.scope.database, self.store.schema, down, timeouts)
 
 
-def run_prune(
-    harness: Runtime, progress: Callable[[str, int], None] | None = None, actor: str = PRUNE
-) -> dict[str, int]:
+def run_prune(harness: Runtime, actor: str = PRUNE) -> dict[str, int]:
     """Prune with the app's retention settings, and return the counts."""
     settings = harness.settings
     counts = prune(
@@ -90,7 +81,6 @@ def run_prune(
         dead_letters_ttl=settings.dead_letters_ttl,
         events=harness.events,
         features=_list_pruners(harness),
-        progress=progress,
         remember={spec.consumer: spec.remember for spec in harness.jobs().values() if spec.remember},
         actor=actor,
         with_messages=settings.audit_messages_ttl == "dead_letter",

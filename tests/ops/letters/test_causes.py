@@ -194,7 +194,7 @@ def test_causes_can_be_filtered_muted_and_annotated(place: Place) -> None:
         assert sum(bars[both.id]) == 2
         assert sum(bars[both.id][-2:]) == 2  # a five-minute interval may just have ended
         assert sum(causes.bars(session, [both.id], ["zoo"])[both.id]) == 1
-        assert causes.get(session, "shop", both.id) is None
+        assert causes.find(session, "shop", ids=[both.id]) == []
         assert causes.mute(session, SERVICE, both.id, "ann", "we know", 3600)
         assert not causes.mute(session, "shop", both.id, "ann", "we know", 3600)
         assert causes.add_note(session, SERVICE, both.id, "ann", "the bank is told")
