@@ -93,7 +93,11 @@ def check(
 
     `--accept` covers all results of a check. If a broken guarantee does not stop workers, give it a separate check, so
     that accepting a warning cannot hide it.
+
+    A starting worker reads only its configuration and PostgreSQL, so it skips the checks of any other `part`.
     """
+    if part not in ("configuration", "database"):
+        start = AtStartup.skipped
 
     def make(function: Function) -> Check:
         return Check(function.__name__.replace("_", "-"), about, diagnoses, start, part, function)

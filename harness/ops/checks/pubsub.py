@@ -10,7 +10,7 @@ from typing import Any
 from harness.core.text import summarize_error
 from harness.features.sources.pubsub import PubSub
 from harness.ops.checks.facts import Facts, PubSubFacts
-from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
+from harness.ops.checks.finding import Diagnosis, Observation, Severity, check
 from harness.runtime import Runtime
 
 #: The suffix of Google's service account, which forwards dead-lettered messages.
@@ -127,7 +127,6 @@ def _google_session() -> Any:
         means="The subscription's settings could not be checked.",
         do="Check its name, the credentials and their permissions.",
     ),
-    start=AtStartup.skipped,
     part="pubsub",
 )
 def pubsub_retry_policy(facts: Facts) -> Iterator[Observation]:
@@ -150,7 +149,6 @@ def pubsub_retry_policy(facts: Facts) -> Iterator[Observation]:
         means="The roles may come from a custom role, or these credentials cannot read the project's number or policy.",
         do="Check the project's IAM policy, or run the check with resourcemanager.projects.get and getIamPolicy.",
     ),
-    start=AtStartup.skipped,
     part="pubsub",
 )
 def pubsub_dead_letter_rights(facts: Facts) -> Iterator[Observation]:
@@ -169,7 +167,6 @@ def pubsub_dead_letter_rights(facts: Facts) -> Iterator[Observation]:
         means="Messages are redelivered while in progress, or expire during a long outage.",
         do="Set an acknowledgement deadline of 10 to 600 s, and a retention of 1 to 31 days.",
     ),
-    start=AtStartup.skipped,
     part="pubsub",
 )
 def pubsub_times(facts: Facts) -> Iterator[Observation]:

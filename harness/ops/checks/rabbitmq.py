@@ -14,7 +14,7 @@ from kombu import Connection
 
 from harness.core.text import basic_auth
 from harness.ops.checks.facts import Facts, QueueFacts, RabbitMQ, UnconsumedQueue
-from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
+from harness.ops.checks.finding import NOTE, Diagnosis, Observation, Severity, check
 
 #: Ports of the management API, without and with TLS.
 API_PORT = 15672
@@ -134,7 +134,6 @@ def publisher_confirms(facts: Facts) -> Iterator[Observation]:
         means="A policy may set limits on a queue that the configuration does not show.",
         do="Pass the management API's URL: celery -A yourapp harness check --management http://host:15672",
     ),
-    start=AtStartup.skipped,
     part="rabbitmq",
 )
 def queue_policies(facts: Facts) -> Iterator[Observation]:
@@ -157,7 +156,6 @@ def queue_policies(facts: Facts) -> Iterator[Observation]:
         do="Correct the sender's queue name, and drain the queue with a worker's -Q. If it is not for jobs: --accept "
         "unread-queues.",
     ),
-    start=AtStartup.skipped,
     part="rabbitmq",
 )
 def unread_queues(facts: Facts) -> Iterator[Observation]:

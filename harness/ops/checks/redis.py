@@ -14,7 +14,7 @@ from redis.exceptions import RedisError, ResponseError
 from harness.brokers.redis import is_cluster_error
 from harness.brokers.redis_heartbeats import get_timeout, probe
 from harness.ops.checks.facts import Facts, Redis, UnconsumedQueue
-from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
+from harness.ops.checks.finding import NOTE, Diagnosis, Observation, Severity, check
 from harness.ops.checks.timeouts import get_redelivery_timeout, suggest_visibility_timeout
 from harness.runtime import is_job
 
@@ -188,7 +188,6 @@ def _server(facts: Facts) -> Redis:
         means="Any policy other than noeviction can delete jobs when memory is full.",
         do="Ask the provider whether it is noeviction.",
     ),
-    start=AtStartup.skipped,
     part="redis",
 )
 def redis_eviction(facts: Facts) -> Iterator[Observation]:
@@ -214,7 +213,6 @@ def redis_eviction(facts: Facts) -> Iterator[Observation]:
         means="If both are off, a restart of the broker loses every message.",
         do="Ask the provider whether one of them is on.",
     ),
-    start=AtStartup.skipped,
     part="redis",
 )
 def redis_persistence(facts: Facts) -> Iterator[Observation]:
@@ -232,7 +230,6 @@ def redis_persistence(facts: Facts) -> Iterator[Observation]:
         means="A server crash loses the messages received since the last snapshot or disk sync.",
         do="CONFIG SET appendonly yes, with appendfsync everysec (a second may be lost) or always.",
     ),
-    start=AtStartup.skipped,
     part="redis",
 )
 def redis_append_only(facts: Facts) -> Iterator[Observation]:
@@ -250,7 +247,6 @@ def redis_append_only(facts: Facts) -> Iterator[Observation]:
         means="Workers cannot consume, and reconnect indefinitely.",
         do="ACL SETUSER <the workers' user> ~* &* +@all -@admin -@dangerous +info.",
     ),
-    start=AtStartup.skipped,
     part="redis",
 )
 def redis_rights(facts: Facts) -> Iterator[Observation]:
@@ -269,7 +265,6 @@ def redis_rights(facts: Facts) -> Iterator[Observation]:
         do="Remove the option, or grant access to the key. Otherwise set "
         "broker_transport_options['visibility_timeout'] just above the longest hard time limit.",
     ),
-    start=AtStartup.skipped,
     part="redis",
 )
 def redis_heartbeats(facts: Facts) -> Iterator[Observation]:
@@ -290,7 +285,6 @@ def redis_heartbeats(facts: Facts) -> Iterator[Observation]:
         means="These jobs will never run. Celery creates a queue for any name, including a misspelt one.",
         do="Correct the sender's queue name, and drain the queue with a worker's -Q.",
     ),
-    start=AtStartup.skipped,
     part="redis",
 )
 def unread_lists(facts: Facts) -> Iterator[Observation]:
@@ -305,7 +299,6 @@ def unread_lists(facts: Facts) -> Iterator[Observation]:
         means="kombu does not support Redis Cluster. Workers exit when they try to fetch a message.",
         do="Use a server with cluster mode disabled, with Sentinel for failover.",
     ),
-    start=AtStartup.skipped,
     part="redis",
 )
 def redis_cluster(facts: Facts) -> Iterator[Observation]:

@@ -10,7 +10,7 @@ from harness.core.text import masked
 from harness.features.sources.dead_letter_queues import DeadLetterQueue
 from harness.features.sources.queues import OtherBroker, connect
 from harness.ops.checks.facts import Facts, SourceQueueFacts
-from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
+from harness.ops.checks.finding import Diagnosis, Observation, Severity, check
 from harness.ops.checks.streams import is_persistent
 from harness.runtime import Runtime
 
@@ -73,7 +73,6 @@ def _queue_exists(channel: Any, queue: str) -> bool:
         means="Its messages may not be ingested.",
         do="Check the URL and the server.",
     ),
-    start=AtStartup.skipped,
     part="source_queues",
 )
 def source_queue(facts: Facts) -> Iterator[Observation]:
@@ -91,7 +90,6 @@ def source_queue(facts: Facts) -> Iterator[Observation]:
         means="A server restart silently loses the messages not yet ingested.",
         do="Set `appendonly yes` on the server.",
     ),
-    start=AtStartup.skipped,
     part="source_queues",
 )
 def source_queue_persistence(facts: Facts) -> Iterator[Observation]:

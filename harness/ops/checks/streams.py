@@ -8,7 +8,7 @@ from redis.exceptions import RedisError
 
 from harness.features.sources.redis_streams import GONE_AFTER, RedisStream, connect
 from harness.ops.checks.facts import Facts, StreamFacts
-from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
+from harness.ops.checks.finding import Diagnosis, Observation, Severity, check
 from harness.runtime import Runtime
 
 _ABOUT = "`harness.source(…, RedisStream(…))`"
@@ -72,7 +72,6 @@ def _lost(stream: dict[Any, Any], group: dict[Any, Any]) -> int:
         do="Trim by age (`XTRIM … MINID`), allowing for the slowest group, instead of by length (`MAXLEN`). Ask the "
         "sender to resend them.",
     ),
-    start=AtStartup.skipped,
     part="streams",
 )
 def stream_trimmed(facts: Facts) -> Iterator[Observation]:
@@ -89,7 +88,6 @@ def stream_trimmed(facts: Facts) -> Iterator[Observation]:
         do="Start a receiver, which creates the group. Entries trimmed before then are lost.",
     ),
     Diagnosis(Severity.unknown, means="Lost entries cannot be detected.", do="Check the URL and the server."),
-    start=AtStartup.skipped,
     part="streams",
 )
 def stream_group(facts: Facts) -> Iterator[Observation]:
@@ -110,7 +108,6 @@ def stream_group(facts: Facts) -> Iterator[Observation]:
         means="These entries were delivered to dead consumers and have not been reclaimed.",
         do="Start a receiver, which reclaims them. If one is running, check its log.",
     ),
-    start=AtStartup.skipped,
     part="streams",
 )
 def stream_pending(facts: Facts) -> Iterator[Observation]:
@@ -126,7 +123,6 @@ def stream_pending(facts: Facts) -> Iterator[Observation]:
         means="A server restart silently loses the entries not yet ingested.",
         do="Set `appendonly yes` on the server.",
     ),
-    start=AtStartup.skipped,
     part="streams",
 )
 def stream_persistence(facts: Facts) -> Iterator[Observation]:

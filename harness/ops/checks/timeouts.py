@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from harness.ops.checks.facts import Facts
-from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
+from harness.ops.checks.finding import NOTE, Diagnosis, Observation, Severity, check
 from harness.worker.prefetch import has_single_consumer
 
 #: kombu's defaults, in seconds.
@@ -91,7 +91,6 @@ def prefetch(facts: Facts) -> Iterator[Observation]:
         "fill it, and the worker then takes nothing else from that queue.",
         do="Raise worker_prefetch_multiplier above the number of such tasks, or route them to another queue.",
     ),
-    start=AtStartup.skipped,
     part="rabbitmq",
 )
 def fixed_prefetch(facts: Facts) -> Iterator[Observation]:
@@ -118,7 +117,6 @@ def fixed_prefetch(facts: Facts) -> Iterator[Observation]:
         do="Set consumer_timeout (milliseconds) in rabbitmq.conf, or consumer-timeout in a policy, above the longest "
         "hard time limit.",
     ),
-    start=AtStartup.skipped,
     part="rabbitmq",
 )
 def consumer_timeout(facts: Facts) -> Iterator[Observation]:
