@@ -49,21 +49,20 @@ class Unserved:
         )
 
 
-def find_unserved(session: Session, harness: Runtime, watched: Collection[str] = ()) -> list[Unserved]:
-    """Return the rows that have been due, and without a process to take them, for `harness_alert_unattended`.
+def find_unserved(
+    session: Session, harness: Runtime, watched: Collection[str] = (), grace: float | None = None
+) -> list[Unserved]:
+    """Return the rows that have been due, and without a process to take them, for too long.
 
     Args:
         watched: The queues to treat as if this service's workers consumed them.
+        grace: The seconds that are too long. Defaults to `harness_alert_unattended`.
     """
-    grace = harness.settings.alert_unattended
-    return [] if grace is None else find_unserved_for(session, harness, grace, watched)
-
-
-def find_unserved_for(
-    session: Session, harness: Runtime, grace: float, watched: Collection[str] = ()
-) -> list[Unserved]:
-    """Return the rows that have been due, and without a process to take them, for `grace` seconds."""
     settings = harness.settings
+    if grace is None:
+        grace = settings.alert_unattended
+    if grace is None:
+        return []
     tables = harness.store.tables
     needed = (tables.workers, tables.presence, tables.pauses)
     if not all(capabilities.has(session, each, "SELECT") for each in needed):

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import zip_longest
 
 from sqlalchemy import AsyncAdaptedQueuePool, QueuePool
 
@@ -374,7 +373,7 @@ def idle_threads(facts: Facts) -> Iterator[Observation]:
 
 def _list_workers(facts: Facts) -> list[tuple[str, int]]:
     """Return the pool and concurrency of each running worker."""
-    return [(pool or facts.pool, size) for size, pool in zip_longest(facts.server.workers, facts.server.pools)]
+    return [(pool or facts.pool, size) for pool, size in facts.server.workers]
 
 
 def _count_connections(facts: Facts, workers: Sequence[tuple[str, int]]) -> int:

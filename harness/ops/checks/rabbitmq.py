@@ -44,9 +44,8 @@ def read(connection: Connection, queues: list[QueueFacts], api: str | None) -> R
         return RabbitMQ(numbers, {}, (), f"the URL of the management API is not valid ({error})")
     for queue in queues:
         try:
-            found[queue.name] = _merge_server_state(
-                queue, _get(base, login, f"{vhost}/{quote(queue.name, safe='')}", dict)
-            )
+            seen = _get(base, login, f"{vhost}/{quote(queue.name, safe='')}", dict)
+            found[queue.name] = _merge_server_state(queue, seen)
         except urllib.error.HTTPError as error:
             error.close()
             if error.code != 404:

@@ -19,12 +19,8 @@ TIMEOUT = 5
 _ABOUT = "`harness.source(…, url=…)`, `DeadLetterQueue(…)`"
 
 
-def read(harness: Runtime) -> tuple[SourceQueueFacts, ...]:
+def read(harness: Runtime) -> Iterator[SourceQueueFacts]:
     """Read the state of every dead-letter queue, and of every source queue on another broker."""
-    return tuple(_found(harness))
-
-
-def _found(harness: Runtime) -> Iterator[SourceQueueFacts]:
     for source in harness.sources.values():
         match source.origin:
             case OtherBroker(queue=queue, url=url, declare=declare):

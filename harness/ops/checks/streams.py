@@ -24,9 +24,7 @@ def _read(source: str, origin: RedisStream) -> StreamFacts:
     try:
         with closing(connect(origin.url)) as client:
             found = is_persistent(client)
-            if not client.exists(origin.stream):
-                return StreamFacts(source, str(origin), is_persistent=found)
-            groups: Any = client.xinfo_groups(origin.stream)
+            groups: Any = client.xinfo_groups(origin.stream) if client.exists(origin.stream) else []
             group = next((one for one in groups if one["name"] == origin.group.encode()), None)
             if group is None:
                 return StreamFacts(source, str(origin), is_persistent=found)

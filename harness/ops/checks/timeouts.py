@@ -54,10 +54,9 @@ def visibility_timeout(facts: Facts) -> Iterator[Observation]:
             yield f"The SQS queue {name!r} redelivers after {seconds:g} s, but jobs may take longer: {jobs}."
     if all(queue.name in facts.visibility_timeouts for queue in facts.queues()):
         return
-    if facts.transport in VISIBILITY_TIMEOUTS and (
-        jobs := _format_jobs_exceeding(facts, get_redelivery_timeout(facts))
-    ):
-        yield f"The broker redelivers after {get_redelivery_timeout(facts):g} s, but jobs may take longer: {jobs}."
+    timeout = get_redelivery_timeout(facts)
+    if facts.transport in VISIBILITY_TIMEOUTS and (jobs := _format_jobs_exceeding(facts, timeout)):
+        yield f"The broker redelivers after {timeout:g} s, but jobs may take longer: {jobs}."
 
 
 @check(

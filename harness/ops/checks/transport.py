@@ -1,10 +1,8 @@
 """Check for a broker, or a setting, that the transport cannot support, and for rows that nothing takes."""
 
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 
 from sqlalchemy import make_url
-from sqlalchemy.orm import Session
 
 from harness.brokers.outbox import UNROUTED
 from harness.brokers.postgresql import (
@@ -18,10 +16,9 @@ from harness.brokers.postgresql import (
 from harness.core.errors import ConfigError
 from harness.core.text import pluralize
 from harness.db.errors import DatabaseUnavailable
-from harness.ops.alerts.unserved import ADVICE, Unserved, find_unserved, find_unserved_for
+from harness.ops.alerts.unserved import ADVICE, Unserved, find_unserved
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
-from harness.runtime import Runtime
 from harness.schema.revisions import OLDEST
 
 
@@ -108,30 +105,24 @@ def unserved_rows(facts: Facts) -> Iterator[Observation]:
         if (found.service, found.queue) not in reported:
             yield (
                 NOTE,
-                (
-                    f"No worker reads the queue {found.queue!r}, which has {pluralize(found.rows, 'due message')}. "
-                    "Name it in the -Q option of a worker, or of the `dev` command."
-                ),
+                f"No worker reads the queue {found.queue!r}, which has {pluralize(found.rows, 'due message')}. "
+                "Name it in the -Q option of a worker, or of the `dev` command.",
             )
 
 
-def read_unserved(facts: Facts) -> tuple[Unserved, ...]:
-    """Read the input of `unserved_rows`. Other checks report tables that cannot be used."""
-    return _read_rows(facts, find_unserved)
-
-
 def read_unread(facts: Facts) -> tuple[Unserved, ...]:
-    """Read the input of that check's notes."""
-    found = _read_rows(facts, partial(find_unserved_for, grace=0.0)) if is_postgresql(facts.conf) else ()
+    """Read the input of the notes of `unserved_rows`."""
+    found = read_unserved(facts, grace=0.0) if is_postgresql(facts.conf) else ()
     return tuple(each for each in found if each.service == facts.settings.service and each.queue != UNROUTED)
 
 
-def _read_rows(facts: Facts, find: Callable[[Session, Runtime], list[Unserved]]) -> tuple[Unserved, ...]:
+def read_unserved(facts: Facts, grace: float | None = None) -> tuple[Unserved, ...]:
+    """Read the input of `unserved_rows`. Other checks report tables that cannot be used."""
     if facts.database is None or (facts.database.revision or "") < OLDEST:
         return ()
     try:
         with facts.harness.database.begin("check_unserved") as session:
-            return tuple(find(session, facts.harness))
+            return tuple(find_unserved(session, facts.harness, grace=grace))
     except DatabaseUnavailable:
         return ()
     finally:
