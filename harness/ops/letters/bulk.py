@@ -79,44 +79,29 @@ def confirm(
     return act_id
 
 
-def cancel_act(
-    database: Database,
-    store: Store,
-    service: str,
-    act_id: int,
-    *,
-    then: Callable[[Session], None] = lambda session: None,
-) -> None:
-    """Stop an operation, leaving its remaining dead letters open. Raises Ended if it is not running."""
-    with database.begin("bulk") as session:
-        if not store.get(BulkQueries).stop(session, service, act_id, ActState.cancelled):
-            raise Ended(f"Bulk operation {act_id} is not running.")
-        then(session)
-
-
 def drive(database: Database, store: Store, service: str, events: Events) -> int:
     """Process unleased operations for about `SLICE` seconds, and return the number of dead letters handled.
 
     Safe to run concurrently. After DatabaseUnavailable, the next call resumes.
     """
+    queries = store.get(BulkQueries)
     with database.begin("bulk") as session:
-        operations = store.get(BulkQueries).lease(session, service)
+        operations = queries.lease(session, service)
     running = sum(operation.state == ActState.running for operation in operations)
     done = 0
     for operation in operations:
         with database.begin("bulk") as session:
-            counts = store.get(BulkQueries).record_outcomes(session, service, operation.id)
+            counts = queries.record_outcomes(session, service, operation.id)
             if operation.stop_after is not None and counts.failed >= operation.stop_after:
-                store.get(BulkQueries).stop(session, service, operation.id, ActState.stopped)
-        handled = (
-            _process(database, store, service, events, operation, SLICE / running, _allowed(operation, counts))
-            if operation.state == ActState.running
-            else 0
-        )
+                queries.stop(session, service, operation.id, ActState.stopped)
+        handled = 0
+        if operation.state == ActState.running:
+            allowed = _allowed(operation, counts)
+            handled = _process(database, store, service, events, operation, SLICE / running, allowed)
         done += handled
         with database.begin("bulk") as session:
-            store.get(BulkQueries).close(session, operation.id)
-            store.get(BulkQueries).release(session, operation.id, pause=_pause(operation, handled))
+            queries.close(session, operation.id)
+            queries.release(session, operation.id, pause=_pause(operation, handled))
     return done
 
 
@@ -140,9 +125,9 @@ def _allowed(operation: Leased, counts: ReplayCounts) -> float:
         window = operation.stop_after - counts.failed + counts.passed - counts.pending
     if operation.rate is None:
         return window
-    return (
-        min(window, 1 + math.floor(_credit(operation, operation.rate) * operation.rate)) if operation.behind >= 0 else 0
-    )
+    if operation.behind < 0:
+        return 0
+    return min(window, 1 + math.floor(_credit(operation, operation.rate) * operation.rate))
 
 
 def _pause(operation: Leased, handled: int) -> float:

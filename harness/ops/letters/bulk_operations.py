@@ -4,8 +4,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from hashlib import sha256
 
-from sqlalchemy.orm import Session
-
 from harness.core.errors import DeadLetterChanged
 from harness.failures.reasons import CHECK_BEFORE_REPLAY, get_bulk_exclusions
 from harness.maintenance.replay import check_no_effect
@@ -13,7 +11,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.letters import bulk
-from harness.ops.letters.bulk_queries import BulkAct, BulkQueries, BulkRequest
+from harness.ops.letters.bulk_queries import ActState, BulkAct, BulkQueries, BulkRequest
 from harness.ops.letters.queues import ReplayQueues
 from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.letters.retry_reading import RetryReader
@@ -112,15 +110,14 @@ class BulkOperations(Collaborator):
 
     @requiring_audit()
     def stop(self, act_id: int, *, then: Then = noop) -> None:
-        """Stop a bulk operation. The dead letters that it has not reached stay open."""
+        """Stop a bulk operation. The dead letters that it has not reached stay open. Raises Ended."""
         if not BulkOperations(self.scope.narrowed(Permission.bulk)).find(act_id):
             raise NotFound("No such bulk operation.")
-
-        def record(session: Session) -> None:
+        with self.scope.database.begin("bulk") as session:
+            if not self.store.get(BulkQueries).stop(session, self.service, act_id, ActState.cancelled):
+                raise bulk.Ended(f"Bulk operation {act_id} is not running.")
             self.scope.audit_action(session, Action.bulk_stopped, None, act=act_id)
             then(session, None)
-
-        bulk.cancel_act(self.scope.database, self.store, self.service, act_id, then=record)
 
     def advance(self, act_id: int) -> BulkAct:
         """Do the work that is due without waiting for the watch process, and return the operation's new state."""

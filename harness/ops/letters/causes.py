@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Any
 
 from harness.arguments.redaction import MASK
@@ -50,7 +51,6 @@ class CauseReader:
         self.service = scope.service
         #: Set when limited clearance made the counts cover only the newest dead letters.
         self.is_partial = False
-        self._visible: list[Row] | None = None
         self._known: tuple[list[str], list[str], int] | None = None
 
     def find(
@@ -110,7 +110,7 @@ class CauseReader:
         numbers = {key: cause.id for key, cause in self._read_stored().items()}
         bars = {number: [0] * BARS for number in ids}
         slot = int(datetime.now(UTC).timestamp()) // SLOT
-        for row in self._rows():
+        for row in self._rows:
             number = numbers.get(_key(row))
             ago = slot - int(row.died_at.timestamp()) // SLOT
             if number in bars and 0 <= ago < BARS:
@@ -135,7 +135,7 @@ class CauseReader:
             with self.scope.begin() as session:
                 rows = [tuple(row) for row in self.store.names(session, self.service, self._tenants())]
         else:
-            rows = [(row.task, row.tenant, 1) for row in self._rows()]
+            rows = [(row.task, row.tenant, 1) for row in self._rows]
         jobs = {task for task, _, _ in rows}
         tenants = {tenant for _, tenant, _ in rows if tenant}
         return sorted(jobs), sorted(tenants), sum(count for _, _, count in rows)
@@ -203,18 +203,17 @@ class CauseReader:
 
     def list_visible(self, cause: Cause) -> list[Row]:
         """Return the visible open dead letters of a cause, among the newest of all causes."""
-        return [row for row in self._rows() if _key(row) == _key(cause)]
+        return [row for row in self._rows if _key(row) == _key(cause)]
 
     def _list_replaying(self, cause: Cause, tenant: str | None) -> list[int]:
         return [row.id for row in self.list_visible(cause) if row.status == "replayed" and tenant in (None, row.tenant)]
 
+    @cached_property
     def _rows(self) -> list[Row]:
-        """Return the visible open dead letters."""
-        if self._visible is None:
-            page = DeadLetterReader(self.scope).find(Filter(unresolved=True), limit=MAX_COUNT, payload=False)
-            self._visible = page.rows
-            self.is_partial = page.truncated
-        return self._visible
+        """The visible open dead letters."""
+        page = DeadLetterReader(self.scope).find(Filter(unresolved=True), limit=MAX_COUNT, payload=False)
+        self.is_partial = page.truncated
+        return page.rows
 
     def _read_stored(self) -> dict[tuple[str, str, str], Cause]:
         """Return every cause by its key. Their counts include what this operator may not see."""
@@ -224,15 +223,13 @@ class CauseReader:
 
     def _build_causes(self, tenant: str | None) -> list[Cause]:
         groups: dict[tuple[str, str, str], list[Row]] = defaultdict(list)
-        for row in self._rows():
+        for row in self._rows:
             if tenant is None or row.tenant == tenant:
                 groups[_key(row)].append(row)
-        keys = (
-            {key["letter_id"] for key in JobReader(self.scope).blocked_keys(limit=MAX_COUNT) if key["waiting"]}
-            if groups
-            else set()
-        )
-        stored = self._read_stored() if groups else {}
+        if not groups:
+            return []
+        keys = {key["letter_id"] for key in JobReader(self.scope).blocked_keys(limit=MAX_COUNT) if key["waiting"]}
+        stored = self._read_stored()
         causes = [_cause(stored[key], rows, keys) for key, rows in groups.items() if key in stored]
         return sorted(causes, key=lambda cause: ([*State].index(cause.state), -cause.open, -cause.id))
 

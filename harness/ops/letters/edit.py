@@ -396,12 +396,9 @@ def _build_job(
         headers[EDITED] = True
     if hidden := {name for name, value in shown.items() if MASK in repr(value)}:
         public = _call(spec.signature, {name: MASK if name in hidden else value for name, value in arguments.items()})
-        headers |= {"argsrepr": saferepr(public[0], harness.app.amqp.argsrepr_maxsize)}
-        headers |= {
-            "kwargsrepr": saferepr(
-                dict(sorted(public[1].items(), key=lambda item: item[1] != MASK)), harness.app.amqp.kwargsrepr_maxsize
-            )
-        }
+        masks_first = dict(sorted(public[1].items(), key=lambda item: item[1] != MASK))
+        headers["argsrepr"] = saferepr(public[0], harness.app.amqp.argsrepr_maxsize)
+        headers["kwargsrepr"] = saferepr(masks_first, harness.app.amqp.kwargsrepr_maxsize)
     message = Message(
         body=body.encode("utf-8") if isinstance(body, str) else bytes(body),
         content_type=content_type,

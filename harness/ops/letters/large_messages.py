@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import batched
 from typing import Any
 
 from sqlalchemy.orm import Session
@@ -40,7 +41,7 @@ def _complete(scope: Scope, session: Session, others: Filter, argument: Argument
     ids = search.find_undecided(session, scope.service, others, argument, known_tasks)
     found = {}
     unsearched = []
-    for letter in _load_summaries(scope, session, ids):
+    for letter in load_summaries(scope, session, ids):
         call = _read_call(scope, session, letter) or _read_reprs(letter, argument)
         if call is None:
             if _may_take(scope, letter.task, argument.name):
@@ -53,9 +54,10 @@ def _complete(scope: Scope, session: Session, others: Filter, argument: Argument
     return replace(argument, in_messages=found, unsearched=tuple(unsearched))
 
 
-def _load_summaries(scope: Scope, session: Session, ids: list[int]) -> Iterator[Summary]:
-    for start in range(0, len(ids), BATCH):
-        yield from scope.summaries(session, Filter(ids=tuple(ids[start : start + BATCH])), limit=None)
+def load_summaries(scope: Scope, session: Session, ids: list[int]) -> Iterator[Summary]:
+    """Yield the summaries of these dead letters, a batch at a time."""
+    for batch in batched(ids, BATCH, strict=False):
+        yield from scope.summaries(session, Filter(ids=batch), limit=None)
 
 
 def _read_call(scope: Scope, session: Session, summary: Summary) -> dict[str, Any] | None:

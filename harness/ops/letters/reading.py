@@ -6,7 +6,7 @@ Rows of other tenants and rows above the identity's clearance are omitted. Argum
 
 import json
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Final, cast
 
@@ -37,7 +37,7 @@ from harness.ops.access.masking import mask_dead_letter, present_audit_entry, un
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound
 from harness.ops.letters.edit import Form, build_form
-from harness.ops.letters.large_messages import search_messages, with_every_argument
+from harness.ops.letters.large_messages import load_summaries, search_messages, with_every_argument
 from harness.ops.letters.queues import ReplayQueues, find_queues
 from harness.ops.records import Details, ErrorGroup, Page, Row
 from harness.runtime import Runtime, is_job
@@ -53,8 +53,6 @@ SKIP_TIMEOUT = 2.0
 MAX_ERROR_GROUPS = 20
 #: The matches of a search that are checked for a masked value. A guess at a secret has few.
 SEARCH_SAMPLE = 20
-#: The matches of a search for arguments that are in memory at a time.
-SCAN_BATCH = 100
 #: Celery's header of the hard and the soft limit. PostgreSQL cannot parse all stored headers, which may contain NUL.
 _TIME_LIMITS = r'"timelimit": ?(\[(?:null|[0-9.e+-]+), ?(?:null|[0-9.e+-]+)\])'
 
@@ -145,26 +143,18 @@ class DeadLetterReader(Collaborator):
     def _build_masker(self, letter: Summary) -> Masker:
         return Masker(self.harness, letter.task, letter.arguments, letter.headers, letter.content_type)
 
-    def _scan_arguments(
-        self, session: Session, which: Filter, *, reveal: bool, before: int | None = None
-    ) -> Iterator[tuple[Summary, bool]]:
-        """Yield each match of a search for arguments, newest first, and whether it would confirm a masked value."""
-        if not reveal and (names := _list_credentials(which)):
-            raise UsageError(f"{names[0]} is masked, and a search would confirm its value. Pass --reveal.")
-        ids = self.store.dead_letters.search.ids(session, self.service, which)[::-1]
-        ids = ids if before is None else [each for each in ids if each < before]
-        for start in range(0, len(ids), SCAN_BATCH):
-            for letter in self.scope.summaries(session, Filter(ids=tuple(ids[start : start + SCAN_BATCH])), limit=None):
-                yield letter, self._matches_masked(which, letter)
-
     def _match_arguments(
         self, session: Session, which: Filter, *, reveal: bool, limit: int | None = None, before: int | None = None
     ) -> tuple[list[int], int]:
         """Return the first matches' IDs, and how many were left out as masked. `reveal` records those instead."""
+        if not reveal and (names := _list_credentials(which)):
+            raise UsageError(f"{names[0]} is masked, and a search would confirm its value. Pass --reveal.")
+        newest_first = self.store.dead_letters.search.ids(session, self.service, which)[::-1]
+        candidates = [each for each in newest_first if before is None or each < before]
         ids: list[int] = []
         masked = []
-        for letter, is_masked in self._scan_arguments(session, which, reveal=reveal, before=before):
-            if is_masked:
+        for letter in load_summaries(self.scope, session, candidates):
+            if is_masked := self._matches_masked(which, letter):
                 masked.append((letter.tenant, letter.id))
             if reveal or not is_masked:
                 ids.append(letter.id)
