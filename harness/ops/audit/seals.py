@@ -25,7 +25,7 @@ from sqlalchemy.orm import Session
 from harness.core.text import basic_auth, masked
 from harness.db.database import Database
 from harness.runtime import Runtime
-from harness.schema.tables import Tables, tables_of
+from harness.schema.tables import Tables
 from harness.store.store import Store
 
 log = logging.getLogger("harness.audit")
@@ -142,7 +142,7 @@ def seal(database: Database, store: Store, limit: int = MAX_ROWS_PER_RUN) -> int
     made = BATCH
     while made == BATCH and count < limit:
         with database.begin("seal") as session:
-            seals = _seal_batch(session, tables_of(store.schema))
+            seals = _seal_batch(session, store.tables)
         made = len(seals)
         count += made
         if seals:
@@ -199,7 +199,7 @@ def _wait_for_writers(session: Session, table: str) -> bool:
 
 def newest_head(database: Database, store: Store) -> tuple[int, str] | None:
     """Return the ID and hash of the newest seal, or None."""
-    seals = tables_of(store.schema).audit_seals
+    seals = store.tables.audit_seals
     with database.begin("audit") as session:
         row = session.execute(select(seals.c.last_id, seals.c.hash).order_by(seals.c.last_id.desc()).limit(1)).first()
     return None if row is None else (row.last_id, bytes(row.hash).hex())
@@ -286,9 +286,8 @@ def chain(
     size: int | None = None,
 ) -> Iterator[SealedRow]:
     """Yield the rows and seals after an ID. `progress` receives the running count, and `size` limits a query."""
-    tables = tables_of(store.schema)
     rows = 0
-    while page := _page(session, tables, after, messages=True, size=size):
+    while page := _page(session, store.tables, after, messages=True, size=size):
         yield from page
         after, rows = page[-1].id, rows + len(page)
         progress(rows)
@@ -312,7 +311,7 @@ def verify(
     missing = dict.fromkeys(heads)
     head = None
     with reading(database) as session:
-        seals = tables_of(store.schema).audit_seals
+        seals = store.tables.audit_seals
         after = BEGIN
         last = session.scalar(select(func.max(seals.c.last_id)))
         if newest is not None:

@@ -34,7 +34,6 @@ from harness.ops.jobs.running import RunningJobs
 from harness.ops.letters.actions import DeadLetterReview
 from harness.runtime import Runtime
 from harness.schema import capabilities
-from harness.schema.tables import tables_of
 from harness.store.audit import Action
 from harness.store.inbox import loads
 from harness.store.waiting import JobFilter
@@ -77,7 +76,7 @@ class Eraser(Collaborator):
 
     @property
     def _sql(self) -> Erasure:
-        return Erasure(tables_of(self.store.schema))
+        return self.store.get(Erasure)
 
     def count(self, *, job_id: str | None = None, tenant: str | None = None) -> Copies:
         """Count what `erase` would find."""
@@ -288,7 +287,7 @@ def expire_messages(harness: Runtime, actor: str) -> int:
         TablesUnusable: This role may not delete them.
     """
     settings = harness.settings
-    statements = Erasure(tables_of(harness.store.schema))
+    statements = harness.store.get(Erasure)
     after: int | None = 0
     count = 0
     while isinstance(settings.audit_messages_ttl, float) and after is not None:

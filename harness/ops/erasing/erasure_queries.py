@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from harness.failures.reasons import tracked_consumer
 from harness.ops.access.scope import Scope
-from harness.ops.jobs.unfinished import HELD, UnfinishedTask
+from harness.ops.jobs.unfinished import UnfinishedTask, load_held
 from harness.schema import capabilities
 from harness.schema.tables import WITH_OUTBOX, Tables
 from harness.store.audit import Action
@@ -272,12 +272,7 @@ class Erasure:
 def read_held(session: Session, scope: Scope) -> list[UnfinishedTask]:
     """Return the tasks that live workers hold, if their arguments are reported or they are certain to run later."""
     activity = Activity(scope.store.schema)
-    tasks = [
-        UnfinishedTask.load(facts, state, report["seen_at"], report["name"])
-        for report in (activity.read_latest(session, scope.service, ALIVE) if activity.exists(session) else ())
-        for state in HELD
-        for facts in report.get("unfinished", {}).get(state, {}).get("tasks", ())
-    ]
+    tasks = load_held(activity.read_latest(session, scope.service, ALIVE) if activity.exists(session) else ())
     now = datetime.now(UTC)
     return [task for task in tasks if task.arguments or (task.eta or now) > now]
 

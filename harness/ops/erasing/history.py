@@ -1,6 +1,7 @@
 """Erase a subject's runs from the run history."""
 
 import re
+from itertools import batched
 from time import sleep
 
 from harness.features.history import recorder
@@ -72,8 +73,8 @@ def _build_filter(subject: Subject) -> RunFilter:
 def _remove_runs(scope: Scope, found: list[PageCursor], which: RunFilter) -> int:
     batches = scope.store.get(RunBatches)
     erased = 0
-    for start in range(0, len(found), REWRITTEN_AT_ONCE):
+    for together in batched(found, REWRITTEN_AT_ONCE, strict=False):
         with scope.begin() as session:
-            for batch in found[start : start + REWRITTEN_AT_ONCE]:
+            for batch in together:
                 erased += batches.remove_runs(session, scope.service, batch, which)
     return erased

@@ -16,7 +16,7 @@ from harness.ops.access.scope import Scope
 from harness.ops.erasing.erasure_queries import read_held
 from harness.ops.jobs.unfinished import UnfinishedTask
 from harness.schema import capabilities
-from harness.schema.tables import WITH_OUTBOX, PageCursor, Tenants, tables_of
+from harness.schema.tables import WITH_OUTBOX, PageCursor, Tenants
 from harness.store.audit import Action
 from harness.store.inbox import loads
 
@@ -53,7 +53,7 @@ class Lineage:
     def __init__(self, scope: Scope, tenant: str) -> None:
         self._scope = scope
         self._tenant = tenant
-        self._tables = tables_of(scope.store.schema)
+        self._tables = scope.store.tables
         self._links = set[_Link]()
         self._messages: list[_StoredMessage] = []
         #: The IDs that the audit log has as the tenant's own, and as descendants that an erasure has found.

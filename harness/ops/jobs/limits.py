@@ -1,6 +1,6 @@
 """Show the use of limits, and override or reset single keys."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 
@@ -81,24 +81,19 @@ def read_use(
         allowance = (defined[name].allowance if name in defined else Allowance()).overridden_by(numbers)
         use = (row.running, row.waiting, row.waiting_since, row.unpaid, row.held_until)
         keys.setdefault(name, []).append(KeyUse(key if colon else None, allowance, *use, override))
-    return [*_summarize(keys, defined, specs, most)]
-
-
-def _summarize(
-    keys: Mapping[str, list[KeyUse]], defined: Mapping[str, Limit], specs: Mapping[str, JobSpec], most: int | None
-) -> Iterator[LimitUse]:
-    for name, used in sorted(keys.items()):
-        limit = defined.get(name)
-        yield LimitUse(
+    return [
+        LimitUse(
             name=name,
-            allowance=limit.allowance if limit else Allowance(),
-            is_keyed=limit.key is not None if limit else any(each.key is not None for each in used),
+            allowance=defined[name].allowance if name in defined else Allowance(),
+            is_keyed=defined[name].key is not None if name in defined else any(each.key is not None for each in used),
             tasks=[task for task, spec in specs.items() if any(each.name == name for each in spec.limits)],
             running=sum(each.running for each in used),
             waiting=sum(each.waiting for each in used),
             active_keys=len(used),
             keys=used[:most],
         )
+        for name, used in sorted(keys.items())
+    ]
 
 
 class Limiting(Collaborator):

@@ -25,7 +25,6 @@ from harness.outcomes.state import JobState
 from harness.outcomes.status import Progress
 from harness.runtime import is_job
 from harness.schema import capabilities
-from harness.schema.tables import tables_of
 from harness.store.inbox import loads
 from harness.store.leases.holders import RUN
 from harness.store.monitoring.activity import Activity
@@ -166,7 +165,7 @@ class RunningJobs(Collaborator):
 
     def _read_tracked(self, session: Session, job_id: str | None) -> list[RunningJob] | None:
         """Return the tracked tasks that have a row, or None if this role may not read them."""
-        table = tables_of(self.store.schema).tracked_runs
+        table = self.store.tables.tracked_runs
         if not capabilities.has(session, table, "SELECT"):
             return None
         t = table.c

@@ -17,7 +17,7 @@ from harness.jobs.send.caller import execute
 from harness.outcomes.state import WAIT_NAMES, CurrentState, JobState, Wait
 from harness.outcomes.status import JobStatus, Progress
 from harness.runtime import Runtime
-from harness.schema.tables import ALL_TENANTS, Tenants, tables_of
+from harness.schema.tables import ALL_TENANTS, Tenants
 from harness.store.enqueue import Statement
 from harness.store.inbox import outside_consumer
 from harness.store.state import Classifier, load_state
@@ -107,7 +107,7 @@ def find_merged_state(session: Session, store: Store, service: str, merge: Merge
 
 
 def _build_read(session: Session, store: Store, service: str, job_ids: Iterable[str]) -> Statement:
-    return Classifier.of(session, tables_of(store.schema)).read(service, job_ids, STATUS_COLUMNS)
+    return Classifier.of(session, store.tables).read(service, job_ids, STATUS_COLUMNS)
 
 
 def _is_job(row: Any) -> bool:

@@ -59,8 +59,7 @@ class System(Collaborator):
         """Return the heartbeats of relays, receivers and beat, newest first."""
         self.scope.require(Permission.view)
         with self.scope.begin() as session:
-            heartbeats = self.store.heartbeats
-            return heartbeats.seen(session, self.service)
+            return self.store.heartbeats.seen(session, self.service)
 
     def workers(self) -> list[dict[str, Any]]:
         """Return the live workers, each with the running jobs that the identity may see."""

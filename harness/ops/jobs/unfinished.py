@@ -282,13 +282,7 @@ class UnfinishedTasks(Collaborator):
 
     @cached_property
     def _live_held(self) -> list[UnfinishedTask]:
-        return [
-            UnfinishedTask.load(facts, state, report["seen_at"], report["name"])
-            for report in self._reports
-            for state in HELD
-            for facts in report.get("unfinished", {}).get(state, {}).get("tasks", ())
-            if report["age"] <= ALIVE
-        ]
+        return load_held(report for report in self._reports if report["age"] <= ALIVE)
 
     @cached_property
     def _last_held(self) -> list[UnfinishedTask]:
@@ -354,6 +348,16 @@ class UnfinishedTasks(Collaborator):
             for task in (tasks if scope.sees_all_levels else ())
             if all(scope.may(permission, task.tenant) for permission in scope.permissions)
         ]
+
+
+def load_held(reports: Iterable[dict[str, Any]]) -> list[UnfinishedTask]:
+    """Return the tasks that these workers' reports list as held."""
+    return [
+        UnfinishedTask.load(facts, state, report["seen_at"], report["name"])
+        for report in reports
+        for state in HELD
+        for facts in report.get("unfinished", {}).get(state, {}).get("tasks", ())
+    ]
 
 
 def _hide_payload(task: UnfinishedTask) -> UnfinishedTask:

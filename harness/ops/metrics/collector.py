@@ -278,13 +278,8 @@ class ServiceMetrics(Collector):
         # Copy `read` before `samples`: a query that timed out may still add to both.
         read = set(results.read)
         samples = [*results.samples, *self._outcome(service, read)]
-        self._log(
-            {
-                part: results.errors.get(part, f"timed out after {SCRAPE_TIMEOUT:g} s")
-                for part in PARTS
-                if part not in read
-            }
-        )
+        timed_out = f"timed out after {SCRAPE_TIMEOUT:g} s"
+        self._log({part: results.errors.get(part, timed_out) for part in PARTS if part not in read})
         families = {spec: spec.family() for spec in METRICS}
         for spec, labels, value in samples:
             families[spec].add_metric([_escape_controls(label) for label in labels], value)
@@ -444,11 +439,11 @@ class TableMetrics:
             messages = dict.fromkeys((channel.label for channel in self.harness.settings.alerts), 0)
             messages |= {row.channel: row.messages for row in alerts.undelivered(session, self._service)}
             yield from ((UNDELIVERED, (self._service, channel), count) for channel, count in messages.items())
-            opened = dict.fromkeys(KINDS, 0)
-            opened |= {row.kind: row.alerts for row in counts.open_alerts(session, self._schema, self._service)}
-            yield from ((ALERTS, (self._service, kind), count) for kind, count in opened.items())
-            yield from ((STALLED, (self._service, kind, ""), 0) for kind in STALL_KINDS if not opened[kind])
-            for subject, alert in alerts.open(session, self._service).items():
+            opened = alerts.open(session, self._service)
+            kinds = dict.fromkeys(KINDS, 0) | Counter(subject.partition(":")[0] for subject in opened)
+            yield from ((ALERTS, (self._service, kind), count) for kind, count in kinds.items())
+            yield from ((STALLED, (self._service, kind, ""), 0) for kind in STALL_KINDS if not kinds[kind])
+            for subject, alert in opened.items():
                 kind, _, name = subject.partition(":")
                 if kind in STALL_KINDS:
                     yield STALLED, (self._service, kind, name), alert["count"]

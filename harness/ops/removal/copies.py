@@ -68,10 +68,7 @@ class CopyEmptier(Collaborator):
                 name = self._qualify(table)
                 statement = f"DELETE FROM {name}" if change is None else f"UPDATE {name} SET {change}"
                 counts[kind] = session.connection().execute(text(f"{statement} WHERE {rows}")).rowcount
-            details = {"database": database, **counts}
-            self.store.audit.write(
-                session, service=self.service, actor=self.actor, action=Action.emptied, reason=reason, details=details
-            )
+            self.scope.audit_action(session, Action.emptied, reason, database=database, **counts)
         return counts
 
     def _authorize(self, session: Session, database: str) -> None:

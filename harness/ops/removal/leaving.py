@@ -215,7 +215,8 @@ class Leaver(Collaborator):
             rejected |= self._publish_jobs([row for row in plain if not is_outbox(row.service)])
             rejected |= self._publish_messages([row for row in plain if is_outbox(row.service)])
             session.execute(delete(inbox).where(inbox.c.id.in_(set(row_ids) - rejected.keys())))
-            self._audit(session, [row.job_id for row in rows if row.id not in rejected])
+            if job_ids := [row.job_id for row in rows if row.id not in rejected]:
+                self.scope.audit_action(session, Action.handed_over, None, jobs=job_ids)
         found.waiting_tasks += sum(row.task != EVENT for row in rows if row.id not in rejected)
         found.other_messages += sum(row.task == EVENT for row in rows if row.id not in rejected)
         found.rejected |= {row.job_id: str(rejected[row.id]) for row in rows if row.id in rejected}
@@ -227,10 +228,6 @@ class Leaver(Collaborator):
             if decode_payload(row.message, self.harness.accepts)[2]["chord"]["task"] in BUILTIN_JOBS:
                 return True
         return row.task in BUILTIN_JOBS
-
-    def _audit(self, session: Session, job_ids: list[str]) -> None:
-        if job_ids:
-            self.scope.audit_action(session, Action.handed_over, None, jobs=job_ids)
 
     def _publish_jobs(self, rows: Sequence[InboxRow]) -> dict[int, Exception]:
         """Publish jobs, and return the error of each one that the broker rejects. Raises if it is unavailable."""
