@@ -14,9 +14,9 @@ from sqlalchemy import create_engine, text
 from harness import Harness
 from harness.core.errors import ConfigError
 from harness.db.errors import DatabaseUnavailable
-from harness.ops.adoption import steps
 from harness.ops.adoption.observer import Observer
 from harness.ops.adoption.profile import Profile
+from harness.ops.adoption.report import ASK, REVIEW
 from harness.ops.cli.service import adopt
 from harness.runtime import Runtime
 from tests.project.docs.pages import PAGES
@@ -224,7 +224,7 @@ def test_step_follows_from_the_observed_runs(shop, profile, step, decorator):
     assert found["action"] in shop.adopt("shop.task")
 
 
-@pytest.mark.parametrize("step", [steps.ASK, steps.REVIEW])
+@pytest.mark.parametrize("step", [ASK, REVIEW])
 def test_page_that_a_step_names_is_in_the_manual(step):
     assert f"# {step.page}" in {page.read_text().partition("\n")[0] for page in PAGES}
 

@@ -13,8 +13,7 @@ from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, curren
 from harness.runtime import Runtime
 lazy from harness.features.tracking.selection import tracked_tasks
 lazy from harness.ops.adoption.profile import Profile
-lazy from harness.ops.adoption.report import TaskReport, build_report, rank
-lazy from harness.ops.adoption.steps import KEEP, WAIT
+lazy from harness.ops.adoption.report import KEEP, WAIT, TaskReport, build_report, rank
 lazy from harness.ops.jobs.schedule import read_stored
 lazy from harness.schema.capabilities import GRANT_ADVICE
 
