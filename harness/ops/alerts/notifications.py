@@ -10,9 +10,8 @@ from sqlalchemy.orm import Session
 
 from harness.core.quoting import escape
 from harness.core.text import bounded, with_app
-from harness.ops.alerts.alert import SEVERITIES, Alert
+from harness.ops.alerts.alert import SEVERITIES, Alert, find_causes, sort_causes_first
 from harness.ops.alerts.channels import get_events
-from harness.ops.alerts.explanations import find_causes, sort_causes_first
 from harness.ops.alerts.queries import ALL, CLOSED, OPENED, UPDATED, Alerts
 from harness.runtime import Runtime
 from harness.settings import AlertChannel

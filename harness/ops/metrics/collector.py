@@ -32,8 +32,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.failures.failure import Reason
 from harness.ops.alerts.alert import NO_BROKER, STALL_KINDS
 from harness.ops.alerts.expected import ignores_expected
-from harness.ops.alerts.passes import AlertPasses
-from harness.ops.alerts.queries import Alerts
+from harness.ops.alerts.queries import AlertPasses, Alerts
 from harness.ops.letters.cause_queries import Causes
 from harness.ops.metrics import limits as limit_metrics
 from harness.ops.metrics import queries as counts

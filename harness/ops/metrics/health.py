@@ -13,8 +13,7 @@ from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.ops.alerts.alert import NO_WORKER, STALL_KINDS
 from harness.ops.alerts.alerter import ALERTING
-from harness.ops.alerts.passes import AlertPasses
-from harness.ops.alerts.queries import Alerts
+from harness.ops.alerts.queries import AlertPasses, Alerts
 from harness.ops.letters.cause_queries import Causes
 from harness.outcomes.state import Wait
 from harness.runtime import Runtime

@@ -15,11 +15,10 @@ _CONSTANTS = {
     "harness.worker.reporting.activity": ("REPORT_EVERY", "STALLED_AFTER"),
     "harness.ops.beat": ("STALLED_AFTER",),
     "harness.ops.alerts.alerter": ("EVALUATE_EVERY", "STUCK_AFTER"),
-    "harness.ops.alerts.backlog": ("MIN_DELAY",),
     "harness.ops.alerts.hung": ("MIN_IDLE",),
-    "harness.ops.alerts.missed": ("MIN_MARGIN",),
+    "harness.ops.alerts.missed": ("MIN_DELAY", "MIN_MARGIN"),
     "harness.ops.alerts.notifications": ("SETTLE",),
-    "harness.ops.alerts.passes": ("MAX_GAP",),
+    "harness.ops.alerts.queries": ("MAX_GAP",),
     "harness.ops.alerts.processes": ("LATE_AFTER", "SILENT_AFTER"),
     "harness.ops.alerts.stand_in": ("EVERY",),
 }

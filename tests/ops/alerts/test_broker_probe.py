@@ -7,7 +7,7 @@ from celery import Celery
 from kombu.transport import memory
 
 from harness import Harness
-from harness.ops.alerts.broker_probe import is_broker_reachable
+from harness.ops.alerts.processes import is_broker_reachable
 from tests.rigs.workers import until
 
 DOWN = "redis://127.0.0.1:1"

@@ -5,8 +5,7 @@ from contextlib import closing
 import pytest
 
 from harness.ops.access.identity import Permission
-from harness.ops.alerts.alert import Alert
-from harness.ops.alerts.explanations import EXPLAINS, is_named
+from harness.ops.alerts.alert import EXPLAINS, Alert, is_named
 from harness.ops.alerts.notifications import reconcile
 from harness.ops.alerts.queries import Alerts
 from harness.ops.metrics import health

@@ -12,9 +12,8 @@ from harness.brokers.postgresql import is_postgresql
 from harness.core.durations import format_duration
 from harness.core.text import pluralize
 from harness.failures.failure import Reason
-from harness.ops.alerts.alert import NO_WORKER
+from harness.ops.alerts.alert import NO_WORKER, is_named
 from harness.ops.alerts.alerter import ALERTING
-from harness.ops.alerts.explanations import is_named
 from harness.ops.console.format import BARS, build_url, truncate
 from harness.ops.console.summaries import StatusLabel, get_cause_status, is_urgent
 from harness.ops.console.view import Rendering, View
