@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session
 
 from harness import CloudEvents, Fields, Harness, HarnessError, Hmac, Http, Limit, Policy, Unique, reclaim_stale
 from harness.contrib.alembic import exclude_harness_tables
-from harness.ops.checks.coroutines import not_awaited
 from harness.ops.checks.facts import Facts, Options
+from harness.ops.checks.jobs import not_awaited
 from harness.testing import Completed
 
 

@@ -1,8 +1,11 @@
 """Checks of job time limits and broker timeouts."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from typing import Any
 
-from harness.ops.checks.facts import Facts
+from kombu import Connection
+
+from harness.ops.checks.facts import Facts, QueueFacts
 from harness.ops.checks.finding import NOTE, Diagnosis, Observation, Severity, check
 from harness.worker.prefetch import has_single_consumer
 
@@ -156,3 +159,22 @@ def _format_jobs_exceeding(facts: Facts, seconds: float) -> str:
 def _format_names(names: list[str]) -> str:
     more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
     return f"{', '.join(names[:_MAX_LISTED])}{more}"
+
+
+def read_visibility_timeouts(connection: Connection, queues: Iterable[QueueFacts]) -> dict[str, float]:
+    """Return the visibility timeout in seconds of each SQS queue that exists. Raises botocore's errors.
+
+    kombu applies its options only to an SQS queue that it creates.
+    """
+    channel: Any = connection.default_channel
+    timeouts = {}
+    for queue in queues:
+        name = channel.canonical_queue_name(queue.name)
+        client = channel.sqs(queue=name)
+        try:
+            url = channel.predefined_queues.get(name, {}).get("url") or client.get_queue_url(QueueName=name)["QueueUrl"]
+            found = client.get_queue_attributes(QueueUrl=url, AttributeNames=["VisibilityTimeout"])
+        except client.exceptions.QueueDoesNotExist:
+            continue
+        timeouts[queue.name] = float(found["Attributes"]["VisibilityTimeout"])
+    return timeouts

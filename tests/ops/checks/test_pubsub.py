@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from harness import PubSub
-from harness.ops.checks.pubsub import AGENT
+from harness.ops.checks.sources import AGENT
 from tests.ops.checks.rig import checked_app
 from tests.rigs.alert_receivers import Receiver
 
@@ -49,8 +49,8 @@ def test_subscription_settings_and_roles_are_checked(database: str, monkeypatch:
         assert verdicts() == ["warning", "broken", "warning"]
         agent = [f"serviceAccount:service-7{AGENT}"]
         with Receiver(lambda request: 403) as project, monkeypatch.context() as patch:
-            patch.setattr("harness.ops.checks.pubsub.RESOURCE_MANAGER", project.url)
-            patch.setattr("harness.ops.checks.pubsub._google_session", httpx2.Client)
+            patch.setattr("harness.ops.checks.sources.RESOURCE_MANAGER", project.url)
+            patch.setattr("harness.ops.checks.sources._google_session", httpx2.Client)
             assert verdicts()[1] == "unknown"
             policy = {"projectNumber": "7", "bindings": [{"role": "roles/pubsub.editor", "members": agent}]}
             project.answer = lambda request: (200, {}, json.dumps(policy).encode())
@@ -67,8 +67,8 @@ def test_subscription_settings_and_roles_are_checked(database: str, monkeypatch:
             retry_policy=types.RetryPolicy(minimum_backoff=timedelta(seconds=10)),
         )
         assert verdicts() == ["ok", "unknown", "ok"], "without the project's number, the agent may be anyone's"
-        monkeypatch.setattr("harness.ops.checks.pubsub._find_agent", lambda project: agent[0])
+        monkeypatch.setattr("harness.ops.checks.sources._find_agent", lambda project: agent[0])
         assert verdicts() == ["ok", "ok", "ok"]
         server.close()
-        monkeypatch.setattr("harness.ops.checks.pubsub.TIMEOUT", 0.5)
+        monkeypatch.setattr("harness.ops.checks.sources.TIMEOUT", 0.5)
         assert verdicts() == ["unknown", "ok", "ok"]

@@ -35,7 +35,7 @@ def test_queues_on_other_brokers_are_checked(database: str, rabbitmq_url: str, r
 
 
 def test_unavailable_broker_gives_unknown(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("harness.ops.checks.source_queues.TIMEOUT", 1)
+    monkeypatch.setattr("harness.ops.checks.sources.CONNECT_TIMEOUT", 1)
 
     def declare(harness: Any) -> None:
         @harness.job(name="take", shared=False)

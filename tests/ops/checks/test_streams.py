@@ -42,7 +42,7 @@ def test_missing_group_lost_entries_and_dead_consumers_are_reported(
     client.xtrim("checked", maxlen=5, approximate=False)
     found = checked.findings()["stream-trimmed"]
     assert (found["verdict"], "has missed 3 entries" in found["what"]) == ("broken", True)
-    monkeypatch.setattr("harness.ops.checks.streams.GONE_AFTER", timedelta(seconds=-1))
+    monkeypatch.setattr("harness.ops.checks.sources.GONE_AFTER", timedelta(seconds=-1))
     found = checked.findings()["stream-pending"]
     assert (found["verdict"], "has 2 pending entries" in found["what"]) == ("warning", True)
     client.config_set("appendonly", "no")
