@@ -1,8 +1,11 @@
 """Erase every stored copy of a job's or a tenant's arguments, and expire the audit log's messages."""
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import astuple, dataclass, field, replace
+from itertools import batched
+from time import sleep
 from typing import Any
 
 from sqlalchemy import Row
@@ -10,23 +13,17 @@ from sqlalchemy import Row
 from harness.arguments.message import Message, find_attachments, job_key
 from harness.brokers.messages import TENANT, header_string, unpacked_body
 from harness.core.errors import Refused, TablesUnusable, UsageError
+from harness.features.history import recorder
+from harness.features.history.queries import RunBatches
+from harness.features.history.values import RunFilter
 from harness.features.limits.queries import LimitKeys
 from harness.features.once.api import get_once_databases
 from harness.features.once.databases import OnceDatabase
 from harness.maintenance.replay import check_reason
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_audit_entry
-from harness.ops.access.scope import Collaborator
-from harness.ops.erasing.erased_keys import ErasedKeys
-from harness.ops.erasing.erasure_queries import Erasure, OnceOwner, Subject, forget_held, read_held
-from harness.ops.erasing.history import (
-    UNREACHABLE_WORKERS,
-    count_runs,
-    erase_runs,
-    has_history,
-    is_history_denied,
-    wait_for_workers,
-)
+from harness.ops.access.scope import Collaborator, Scope
+from harness.ops.erasing.erasure_queries import ErasedKeys, Erasure, OnceOwner, Subject, forget_held, read_held
 from harness.ops.erasing.lineage import UNTRACEABLE, Lineage
 from harness.ops.errors import requiring_audit
 from harness.ops.jobs.actions import JobSteering
@@ -34,6 +31,7 @@ from harness.ops.jobs.running import RunningJobs
 from harness.ops.letters.actions import DeadLetterReview
 from harness.runtime import Runtime
 from harness.schema import capabilities
+from harness.schema.tables import PageCursor
 from harness.store.audit import Action
 from harness.store.inbox import loads
 from harness.store.waiting import JobFilter
@@ -46,6 +44,12 @@ NEEDS_OWNER = (
 )
 _RUNNING = "Jobs that were running, or have arrived since. Erase again when they have finished."
 _HISTORY_DENIED = "The runs in the history, because this role may not update run_batches."
+#: Batches of the history that one transaction rewrites.
+REWRITTEN_AT_ONCE = 50
+UNREACHABLE_WORKERS = (
+    "A worker that cannot reach PostgreSQL may still hold runs, and will record them later. If there is one, erase "
+    "again after it has reconnected."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +105,7 @@ class Eraser(Collaborator):
     def count_runs(self, *, job_id: str | None = None, tenant: str | None = None) -> int | None:
         """Count the recorded runs that `erase` would find, or return None if there is no history."""
         subject = self._authorize(job_id, tenant)
-        return count_runs(self.scope, subject, self._trace(subject)) if has_history(self.scope) else None
+        return _count_runs(self.scope, subject, self._trace(subject)) if _has_history(self.scope) else None
 
     @requiring_audit()
     def erase(
@@ -128,18 +132,18 @@ class Eraser(Collaborator):
         erased = Erased(Counter(dict.fromkeys(("dead_letters", "audit_messages", "results", "attachments"), 0)))
         if unfinished:
             self._give_up(subject, reason)
-        is_recorded = has_history(self.scope)
+        is_recorded = _has_history(self.scope)
         if is_recorded:
-            wait_for_workers(self.scope)
+            _wait_for_workers(self.scope)
         if (lineage := self._trace(subject)) is not None:
             lineage.remember(reason)
             erased.remains.extend(lineage.describe_unfinished())
             subject = replace(subject, descendants=lineage.list_finished())
         self._delete(subject, reason, erased)
         if is_recorded:
-            erased.counts["runs"] = erase_runs(self.scope, subject, lineage)
+            erased.counts["runs"] = _erase_runs(self.scope, subject, lineage)
             erased.notes.append(UNREACHABLE_WORKERS)
-        elif is_history_denied(self.scope):
+        elif _is_history_denied(self.scope):
             erased.remains.append(_HISTORY_DENIED)
         if lineage is not None:
             erased.notes.append(UNTRACEABLE)
@@ -160,7 +164,7 @@ class Eraser(Collaborator):
         lineage = self._trace(subject)
         return [
             *([] if lineage is None else lineage.describe_unfinished()),
-            *([_HISTORY_DENIED] if is_history_denied(self.scope) else []),
+            *([_HISTORY_DENIED] if _is_history_denied(self.scope) else []),
             *([_RUNNING] if copies.running else []),
             *self._describe_unreachable(subject),
         ]
@@ -303,3 +307,66 @@ def expire_messages(harness: Runtime, actor: str) -> int:
             if ids:
                 count += len(statements.delete_messages(session, ids, actor, "harness_audit_messages_ttl has passed"))
     return count
+
+
+# -- the run history ---------------------------------------------------------------------------------------------------
+
+
+def _has_history(scope: Scope) -> bool:
+    """Return whether runs are being recorded or are still stored, and this role may erase them."""
+    batches = scope.store.get(RunBatches)
+    with scope.begin() as session:
+        if not batches.is_available(session, "SELECT, UPDATE"):
+            return False
+        return bool(scope.harness.settings.history) or batches.find_oldest(session, scope.service) is not None
+
+
+def _is_history_denied(scope: Scope) -> bool:
+    """Return whether the history is on, but this role may not erase from it."""
+    batches = scope.store.get(RunBatches)
+    with scope.begin() as session:
+        return bool(scope.harness.settings.history) and not batches.is_available(session, "SELECT, UPDATE")
+
+
+def _count_runs(scope: Scope, subject: Subject, lineage: Lineage | None) -> int:
+    """Count the recorded runs of the subject and of its traced descendants."""
+    batches = scope.store.get(RunBatches)
+    with scope.begin() as session:
+        count = sum(1 for _ in batches.scan(session, scope.service, _build_filter(subject)))
+        if lineage is not None:
+            which = lineage.runs
+            count += sum(len(which.select(batches.read(session, scope.service, each))) for each in lineage.batches)
+    return count
+
+
+def _wait_for_workers(scope: Scope) -> None:
+    """Wait until the workers have written the runs that they have buffered."""
+    if scope.harness.settings.history:
+        sleep(recorder.FLUSH_INTERVAL + 1.0)
+
+
+def _erase_runs(scope: Scope, subject: Subject, lineage: Lineage | None) -> int:
+    """Remove the runs of the subject and its descendants, and return their number.
+
+    Descendants go first, so that after an interruption the rest can still be traced.
+    """
+    erased = 0 if lineage is None else _remove_runs(scope, lineage.batches, lineage.runs)
+    which = _build_filter(subject)
+    with scope.begin() as session:
+        found = list(scope.store.get(RunBatches).find_batches(session, scope.service, which))
+    return erased + _remove_runs(scope, found, which)
+
+
+def _build_filter(subject: Subject) -> RunFilter:
+    pattern = None if subject.job_id is None else re.compile(subject.values["pattern"])
+    return RunFilter(job_id=subject.job_id, id_pattern=pattern, tenant=subject.tenant)
+
+
+def _remove_runs(scope: Scope, found: list[PageCursor], which: RunFilter) -> int:
+    batches = scope.store.get(RunBatches)
+    erased = 0
+    for together in batched(found, REWRITTEN_AT_ONCE, strict=False):
+        with scope.begin() as session:
+            for batch in together:
+                erased += batches.remove_runs(session, scope.service, batch, which)
+    return erased

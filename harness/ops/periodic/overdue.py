@@ -4,12 +4,18 @@ import hashlib
 import logging
 from collections.abc import Callable
 
+from sqlalchemy import func, update
+from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy.orm import Session
+
 from harness.core.django_connections import close_django_connections
 from harness.core.task_names import ALERT, PRUNE, REPLAY
 from harness.observe.reports import report_forgotten
 from harness.ops.periodic.actions import run_prune, run_scheduled_sweep
-from harness.ops.periodic.queries import MaintenanceRuns
 from harness.runtime import Runtime
+from harness.schema import capabilities
+from harness.schema.tables import Tables
+from harness.store.inbox import seconds
 from harness.store.monitoring.heartbeats import BEAT
 
 log = logging.getLogger("harness")
@@ -22,6 +28,28 @@ _TASKS: dict[str, tuple[str, Callable[[Runtime], object]]] = {
     REPLAY: ("replay_every", lambda it: run_scheduled_sweep(it, REPLAY)),
     PRUNE: ("prune_every", run_prune),
 }
+
+
+class MaintenanceRuns:
+    """Statements on `maintenance`, which elect one watch process to run a task."""
+
+    def __init__(self, tables: Tables) -> None:
+        self.table = tables.maintenance
+
+    def is_available(self, session: Session) -> bool:
+        """Return whether this role may write to the table."""
+        return capabilities.has(session, self.table, "INSERT")
+
+    def register(self, session: Session, service: str, task: str, interval: float) -> None:
+        """Start the clock of a new task. Beat gets two intervals to run it first."""
+        row = insert(self.table).values(service=service, task=task, claimed_at=func.now() + seconds(interval))
+        session.execute(row.on_conflict_do_nothing())
+
+    def reserve(self, session: Session, service: str, task: str, interval: float) -> bool:
+        """Reserve a run of `task`. At most one caller succeeds every `interval` seconds."""
+        t = self.table
+        due = (t.c.service == service, t.c.task == task, t.c.claimed_at <= func.now() - seconds(interval))
+        return session.scalar(update(t).where(*due).values(claimed_at=func.now()).returning(t.c.task)) is not None
 
 
 def get_intervals(harness: Runtime) -> dict[str, float]:

@@ -5,7 +5,7 @@ from uuid import UUID
 
 import pytest
 
-from harness.ops.erasing import history
+from harness.ops.erasing import erasure
 from harness.store.monitoring.activity import Activity
 from tests.features.history.sample import record, run
 from tests.ops.cli.conftest import Shell
@@ -16,7 +16,7 @@ ERASE = ("erase", "--tenant", "acme", "--reason", "asked")
 
 @pytest.fixture
 def shell(place, monkeypatch):
-    monkeypatch.setattr(history, "sleep", lambda _: None)
+    monkeypatch.setattr(erasure, "sleep", lambda _: None)
     made = Shell(place.url, history=True)
     yield made
     made.close()

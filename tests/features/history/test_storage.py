@@ -14,7 +14,7 @@ from harness.features.history.values import RunFilter, Term, build_keys
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.ops.checks.run import diagnose
-from harness.ops.erasing import history
+from harness.ops.erasing import erasure
 from tests.features.history.commands import find, shell
 from tests.features.history.sample import CHECKOUT, record, run, traffic
 from tests.ops.cli.conftest import Shell
@@ -224,7 +224,7 @@ def test_erase_removes_runs_and_their_keys_in_two_passes(place: Place, shell: Sh
     runs = [run("gone", 3, **personal), run("gone~1", 2, **personal), run("gone-not", 1, arguments={"n": 1})]
     record(place.database, [*runs, run("gone", 500, **personal)])
     before = shell.json("runs", "gone-not")
-    monkeypatch.setattr(history, "sleep", lambda _: record(place.database, [run("gone", **personal)]))
+    monkeypatch.setattr(erasure, "sleep", lambda _: record(place.database, [run("gone", **personal)]))
     assert shell.json("erase", *subject, "--reason", "asked")["runs"] == 3
     erased = shell.json("erase", *subject, "--reason", "asked", "--yes")
     assert (erased["runs"], erased["remains"]) == (4, [])
@@ -236,7 +236,7 @@ def test_erase_removes_runs_and_their_keys_in_two_passes(place: Place, shell: Sh
 
 
 def test_erase_keeps_the_runs_of_children_and_their_link(place: Place, shell: Shell, monkeypatch) -> None:
-    monkeypatch.setattr(history, "sleep", lambda _: None)
+    monkeypatch.setattr(erasure, "sleep", lambda _: None)
     record(place.database, [run("gone", 2, arguments={"n": 1}), run("child", 1, parent_id="gone", root_id="gone")])
     assert shell.json("erase", "--job-id", "gone", "--reason", "asked", "--yes")["runs"] == 1
     [child] = shell.json("runs", "--root-id", "gone")
