@@ -16,7 +16,7 @@ from harness.features.history.values import RunFilter, looks_like_values
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound, QueueUnsearched, WorkflowId
-from harness.ops.jobs.pausing import Pausing
+from harness.ops.jobs.actions import Pausing
 from harness.ops.jobs.reading import JobReader
 from harness.ops.jobs.runs import MAX_RUNS, RunReader, RunRecord
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, steering_step

@@ -1,25 +1,30 @@
 """Read jobs on behalf of one identity, with the same scoping, masking and auditing as dead letters."""
 
+import json
+import re
+import time
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy.orm import Session
 
 from harness.arguments.message import jsonable
 from harness.arguments.redaction import mask_by_name
+from harness.core.text import pluralize
 from harness.failures.reasons import tracked_consumer
+from harness.features.history.search import ID_NAMES, TASK_NAMES, Search, Term
+from harness.features.history.values import may_be_prefix
 from harness.features.sources.queries import ReceivedMessages
-from harness.jobs.masking import Masker, get_signature, has_error_text
+from harness.jobs.masking import Masker, get_signature, has_error_text, is_call
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_dead_letter, mask_inbox_row
 from harness.ops.access.scope import Collaborator
 from harness.ops.cache import GRACE
 from harness.ops.errors import NotFound
 from harness.ops.jobs.running import RunningJob, RunningJobs
-from harness.ops.jobs.search import WaitingSearch
 from harness.ops.jobs.status import find_statuses
 from harness.ops.jobs.timeline import STEERING, HistoryState, JobHistory, Step, explain_waits, histories, waiting
 from harness.ops.letters.reading import DeadLetterReader
@@ -28,6 +33,7 @@ from harness.outcomes.state import Blocker, Wait
 from harness.schema.tables import PageCursor
 from harness.store.dead_letter_search import Filter, Summary
 from harness.store.key_locks import HeldKey
+from harness.store.message_search import Clue, MessageSearch, PossibleMatch
 from harness.store.waiting import JobFilter, WaitCount
 from harness.worker.reporting.queues import get_caps
 
@@ -47,6 +53,11 @@ MAX_STEERING = 20
 _MAY_RUN = (HistoryState.sent, HistoryState.claimed, HistoryState.running, HistoryState.cancelled)
 _OF_KEY = "other jobs of its key"
 _PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
+#: The rows after which a search stops unless it is thorough, and the seconds after which any search does.
+ROW_LIMIT = 20_000
+TIME_LIMIT = 20.0
+#: The most terms, and pieces of each value, by which the server picks rows. Fewer only let more rows through.
+MAX_CLUES = 4
 
 
 class JobReader(Collaborator):
@@ -287,3 +298,69 @@ class JobReader(Collaborator):
         blocker = row["current"].blocker
         current = replace(row["current"], lease=None, blocker=blocker and Blocker(blocker.kind))
         return shown | dict.fromkeys(_PRIVATE_FIELDS) | {"waits_for": waits_for, "current": current}
+
+
+class Matches(NamedTuple):
+    """The IDs of the matching inbox rows, newest first. `unseen` says what was not searched, or is empty."""
+
+    row_ids: list[int]
+    unseen: str = ""
+
+
+class WaitingSearch(Collaborator):
+    """Find waiting rows by the words that find a run in the history. The caller checks their data levels.
+
+    No index holds their arguments. The server picks the rows whose bytes could match, and the masked arguments decide.
+    """
+
+    def find(self, words: str, limit: int, *, thorough: bool) -> Matches:
+        """Return up to `limit` matches among the identity's tenants. `thorough` ignores `ROW_LIMIT`."""
+        scope = self.scope.narrowed(Permission.view, Permission.view_payload)
+        search = Search.parse(words)
+        prefix = words if may_be_prefix(words) else None
+        readings = [[_build_clue(term)] for term in search.whole]
+        readings += [[*map(_build_clue, search.parts[:MAX_CLUES])]] if search.parts else []
+        queries = self.store.get(MessageSearch)
+        deadline = time.monotonic() + TIME_LIMIT
+        found: list[int] = []
+        before: int | None = 2**63 - 1
+        searched = 0
+        with scope.begin() as session:
+            while before is not None:
+                rows, before, count = queries.read(session, self.service, scope.tenants, readings, prefix, before)
+                searched += count
+                for row in rows:
+                    is_prefixed = prefix is not None and row.job_id.startswith(prefix)
+                    if is_prefixed or search.matches(self._read_arguments(row), row.job_id, row.task):
+                        found.append(row.id)
+                    if len(found) == limit:
+                        return Matches(found)
+                is_spent = time.monotonic() > deadline or (searched >= ROW_LIMIT and not thorough)
+                if before is not None and is_spent:
+                    newest = pluralize(searched, "newest task") if scope.sees_all_levels else "newest tasks"
+                    return Matches(found, f"the arguments of all but the {newest} in PostgreSQL")
+        return Matches(found)
+
+    def _read_arguments(self, row: PossibleMatch) -> dict[str, Any] | None:
+        """Return the masked arguments by name. A positional one without a parameter of its own is numbered."""
+        call = Masker.for_message(self.harness, row.task, row.message).arguments
+        if not is_call(call):
+            return None
+        parameters = get_signature(self.harness, row.task).parameters.values()
+        names = dict(enumerate(each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD))
+        return {names.get(index, str(index + 1)): value for index, value in enumerate(call["args"])} | {
+            **call["kwargs"]
+        }
+
+
+def _build_clue(term: Term) -> Clue:
+    pieces: list[list[bytes]] = []
+    for spelling in term.spellings:
+        # Every JSON encoder leaves letters and digits as they are. Other text may be escaped or not.
+        if plain := re.findall("[A-Za-z0-9]+", spelling):
+            pieces.append([each.encode() for each in sorted(plain, key=len)[-MAX_CLUES:]])
+        else:
+            pieces += [
+                [json.dumps(spelling, ensure_ascii=each)[1:-1].encode(errors="ignore")] for each in (True, False)
+            ]
+    return Clue(pieces, [*term.texts] if term.name in (*ID_NAMES, *TASK_NAMES) else [])

@@ -21,9 +21,8 @@ from harness.features.history.search import Search
 from harness.features.history.values import may_be_prefix
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
-from harness.ops.jobs.running import RunningJobs
+from harness.ops.jobs.running import SNAPSHOT_AGE, RunningJobs, find_recent_runs, read_last_reported
 from harness.ops.jobs.runs import RunRecord
-from harness.ops.jobs.silent import SNAPSHOT_AGE, find_recent_runs, read_last_reported
 from harness.ops.jobs.system import System
 from harness.ops.jobs.workers import Workers
 from harness.outcomes.state import STATES, TIMED, WAIT_NAMES

@@ -1,6 +1,6 @@
 """The pages of the load test, and the work that each may cause. The campaign prints the current figures."""
 
-from harness.ops.jobs.search import ROW_LIMIT
+from harness.ops.jobs.reading import ROW_LIMIT
 from tests.features.history.sample import CHECKOUT
 
 #: The dead letters, and the waiting jobs, for which the budgets are set.

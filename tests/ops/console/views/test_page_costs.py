@@ -21,7 +21,7 @@ def test_cause_and_overview_read_no_more_at_ten_times_the_size(place):
 
 def test_search_reads_no_more_waiting_jobs_at_three_times_the_size(place, monkeypatch):
     monkeypatch.setattr("harness.store.message_search.WINDOW", 1000)
-    monkeypatch.setattr("harness.ops.jobs.search.ROW_LIMIT", 1000)
+    monkeypatch.setattr("harness.ops.jobs.reading.ROW_LIMIT", 1000)
     measured = []
     for first, last in ((1, 7000), (7001, 21_000)):
         place.run(WAITING, first=first, last=last)

@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 from harness import Limit
 from harness.failures.failure import Reason
 from harness.ops.access.identity import Permission
-from harness.ops.jobs import remote, search
+from harness.ops.jobs import reading, remote
 from harness.ops.jobs.unfinished import UnfinishedTask, UnfinishedTasks
 from harness.ops.letters import bulk
 from harness.ops.letters.causes import count_causes
@@ -322,7 +322,7 @@ def test_search_finds_an_argument_in_every_waiting_state(console, tab, open_tab,
 @pytest.mark.parametrize("words", ["account=400", "400"])
 def test_bounded_search_says_what_it_left_out_and_offers_the_rest(tab, place, monkeypatch, words):
     monkeypatch.setattr(message_search, "WINDOW", 2)
-    monkeypatch.setattr(search, "ROW_LIMIT", 3)
+    monkeypatch.setattr(reading, "ROW_LIMIT", 3)
     add(place, "oldest", message=message("oldest", account=400))
     for job_id in ("400", "b", "c"):
         add(place, job_id)
@@ -331,7 +331,7 @@ def test_bounded_search_says_what_it_left_out_and_offers_the_rest(tab, place, mo
     tab.page.get_by_role("link", name="Search the older waiting tasks too").click()
     expect(tab.page.get_by_role("link", name="oldest")).to_be_visible()
     assert "tasks in PostgreSQL" not in tab.read()
-    monkeypatch.setattr(search, "TIME_LIMIT", 0)
+    monkeypatch.setattr(reading, "TIME_LIMIT", 0)
     assert "all but the 1 newest task in PostgreSQL" in tab.read("/jobs?id=account=400&do=search-all")
 
 
