@@ -18,8 +18,7 @@ from benchmarks.servers import Stage, prepared
 from benchmarks.stats import median, quantile
 from harness import Harness
 from harness.dev.process import ProcessTree
-from harness.features.history.pruning import prune_history
-from harness.features.history.queries import RunBatches
+from harness.features.history.queries import RunBatches, prune_history
 from harness.features.history.values import RunFilter
 from tests.features.history.sample import CHECKOUT, SERVICE, WEEK, fill, record, run, traffic
 

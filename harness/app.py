@@ -31,7 +31,7 @@ lazy from harness.features.once.queries import OnceFences
 lazy from harness.features.once.table import create_tables
 lazy from harness.features.sources.source import QueueOptions, declare_source, receive
 lazy from harness.features.sources.webhooks import Webhooks
-lazy from harness.jobs.handlers import check_function, reject_duplicate_name
+lazy from harness.jobs.binding import check_function, reject_duplicate_name
 lazy from harness.jobs.send.enqueue import enqueue, enqueue_many, get_default_session
 lazy from harness.jobs.send.sending import current_sink, redirect, redirect_to_session
 lazy from harness.jobs.task import JobTask

@@ -2,24 +2,26 @@
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
 from celery import Celery, Task
 from celery.app.task import Context
+from celery.local import Proxy
 from sqlalchemy.orm import Session
 
-from harness.arguments.hints import list_caveats
+from harness.arguments.hints import list_caveats, read_signature
 from harness.arguments.validation import Signature
-from harness.core.errors import HarnessError
+from harness.core.errors import HarnessError, UsageError
+from harness.core.forks import PerProcess
 from harness.delivery.job import Batch, Job
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.jobs.activation import activate, note_job
 from harness.jobs.bases import inherit_app_task, overrides
 from harness.jobs.coroutines import support_coroutines
-from harness.jobs.first_bind import FirstBind
-from harness.jobs.handlers import check_handler, is_builtin_task, reject_async_hooks
 from harness.jobs.invocation import intercept_decorated, is_decorated
 from harness.jobs.options import check_options, read_options
 from harness.jobs.options.names import check_names
@@ -27,12 +29,16 @@ from harness.jobs.options.option import warn_once
 from harness.jobs.options.retries import BY_POLICY, DELAY_OPTIONS
 from harness.jobs.options.values import spells_flag
 from harness.jobs.transactions import check_transaction_options, is_async
-from harness.runtime import Runtime
+from harness.runtime import Runtime, is_job
 
 #: `JobTask` or one of its subclasses. That class imports this module, and this one sets its private attributes.
 JobClass = Any
 #: Parameters annotated with these types are injected.
 INJECTED: Mapping[type, str] = {Session: "session", Job: "job"}
+#: The name prefix of Celery's built-in tasks.
+RESERVED = "celery."
+#: Seconds to wait for another thread's `bind`. It runs the application's hooks, which may be waiting for this thread.
+_PATIENCE = 10.0
 
 
 def read_class_options(cls: JobClass) -> None:
@@ -165,3 +171,146 @@ def _with_delivery(call: Callable[..., Any]) -> Callable[..., Any]:
 
 def _errback_signature(task_id: str) -> None:
     """Provide the signature that makes Celery send an errback as a message."""
+
+
+# -- the function that a job is defined from ---------------------------------------------------------------------------
+
+
+def check_function(function: Any) -> None:
+    """Raise `UsageError` if `@harness.job` decorates something other than a named function."""
+    _reject_task(function)
+    if isinstance(function, str):
+        raise UsageError(f"harness.job({function!r}): pass the name as a keyword: @harness.job(name={function!r}).")
+    if isinstance(function, functools.partial):
+        raise UsageError(
+            f"@harness.job cannot decorate {function!r}: a partial has no name. Write a function that calls it."
+        )
+    if inspect.isclass(function):
+        raise UsageError(
+            f"@harness.job cannot decorate the class {function.__qualname__}. Write a function that instantiates and "
+            "calls it."
+        )
+    if not callable(function) or isinstance(function, staticmethod) or not hasattr(function, "__name__"):
+        raise UsageError(f"@harness.job must decorate a module-level function, got {function!r}.")
+    if function.__name__ == "<lambda>":
+        raise UsageError(
+            f"@harness.job cannot decorate a lambda (in {function.__module__}): Celery needs a name. Use def."
+        )
+
+
+def check_handler(job: type[Task], function: Any, bound: bool) -> None:
+    """Raise `UsageError` if the handler is already a task or is an unbound method."""
+    _reject_task(function)
+    try:
+        first = next(iter(read_signature(function).parameters.values()), None)
+    except TypeError, ValueError:
+        return  # `Signature.of` reports it
+    is_self = first is not None and first.name in ("self", "cls") and first.annotation is first.empty
+    if first is not None and is_self and not bound and "run" in job.__dict__:
+        raise UsageError(
+            f"{job.name}: the first parameter is {first.name!r}, but the job is not bound. Set bind=True to receive "
+            "the task. If this is a method, use a module-level function instead."
+        )
+
+
+def reject_async_hooks(job: type[Task]) -> None:
+    """Raise `UsageError` for a hook that is an `async def`, which Celery would call but never run."""
+    for name in ("before_start", "on_success", "on_retry", "on_failure", "after_return"):
+        if inspect.iscoroutinefunction(getattr(job, name)):
+            raise UsageError(
+                f"{job.name}: {name} is an async def, but Celery does not await hooks, so it would never run. Write "
+                "it with def, and call asyncio.run() in it if it has to await something."
+            )
+
+
+def _reject_task(function: Any) -> None:
+    # `isinstance` would evaluate a proxy.
+    function = function.__func__ if isinstance(function, staticmethod) else function
+    if not (issubclass(type(function), Proxy) or isinstance(function, Task)):
+        return
+    try:
+        name = str(function.__name__)
+    except Exception:  # a proxy whose task cannot be created
+        name = "This"
+    raise UsageError(
+        f"`{name}` is already a task. Replace @app.task with @harness.job, or use @app.task(base=JobTask)."
+    )
+
+
+def is_builtin_task(cls: type[Task]) -> bool:
+    """Return whether Celery itself defines the task. Raises `UsageError` for other tasks with a reserved name."""
+    if not str(cls.name).startswith(RESERVED):
+        return False
+    _reject_task(vars(cls).get("__wrapped__"))  # a task proxy also reports a Celery module
+    if str(cls.__module__).partition(".")[0] == "celery":
+        return True
+    raise UsageError(
+        f"{cls.name}: names that begin with {RESERVED!r} are reserved for Celery's built-in tasks. Give the "
+        f'job another one: name="{cls.name.removeprefix(RESERVED)}".'
+    )
+
+
+def reject_duplicate_name(task: Task, function: Any) -> None:
+    """Raise `UsageError` if Celery returned an existing plain task with the same name."""
+    if not is_job(task):
+        raise UsageError(
+            f"Cannot register {getattr(function, '__qualname__', function)!s} as job {task.name!r}: a plain task in "
+            f"{type(task).__module__} already has that name. Rename one of them."
+        )
+
+
+# -- the first use -----------------------------------------------------------------------------------------------------
+
+
+class FirstBind:
+    """Keep other threads from using a job that is not bound yet.
+
+    Celery creates a decorated task on its first use, and registers it before binding it. Binding a job takes long
+    enough for another thread to find it in the registry. This intercepts the task's public attributes until its class
+    is bound, and so costs nothing afterwards.
+    """
+
+    def __init__(self, job: Any, app: Celery) -> None:
+        self._job = job
+        self._app = app
+        self._creator = threading.current_thread()
+        self._lock: PerProcess[Any] = PerProcess(threading.RLock)
+        self._is_bound = False
+
+        def get_attribute(task: Any, name: str) -> Any:
+            if name != "bind" and not name.startswith("_"):  # Celery reads those with its finalize lock
+                self._ensure_bound()
+            return super(job, task).__getattribute__(name)
+
+        job.__getattribute__ = get_attribute
+
+    @contextmanager
+    def take_turn(self) -> Iterator[bool]:
+        """Yield whether this thread should bind the class. If not, another thread is doing that.
+
+        A thread that is finalizing the app does not wait, because the other's hooks may need Celery's finalize lock.
+        """
+        with self._hold_lock(0 if self._app._finalize_mutex._is_owned() else _PATIENCE) as is_held:
+            yield is_held
+            if is_held and not self._is_bound:
+                self._is_bound = True
+                del self._job.__getattribute__
+
+    def _ensure_bound(self) -> None:
+        if threading.current_thread() is self._creator or self._lock.get()._is_owned():
+            return
+        with self._hold_lock(_PATIENCE) as is_held:
+            # The creator has not got that far, has found the definition invalid, or was left behind by a fork.
+            if is_held and not self._is_bound:
+                self._job.bind(self._app)
+
+    @contextmanager
+    def _hold_lock(self, seconds: float) -> Iterator[bool]:
+        self._app.conf.get("task_annotations")  # loading the configuration takes a lock, and its receivers use tasks
+        lock = self._lock.get()
+        is_held = lock.acquire(timeout=seconds)
+        try:
+            yield is_held
+        finally:
+            if is_held:
+                lock.release()

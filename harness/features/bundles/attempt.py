@@ -11,11 +11,13 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
 
 from harness.core.errors import TransactionRefused
 from harness.core.failpoints import failpoint
 from harness.core.text import type_name
 from harness.db.charsets.encoding import escaping
+from harness.db.dbapi.direct import first_row
 from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.delivery.admission import NextStep, Stored, admit, removes_row
 from harness.delivery.after_commit.callback_claims import CallbackClaim
@@ -25,8 +27,8 @@ from harness.delivery.context import Context, Failed, Handler
 from harness.delivery.hashed_ids import inherit_hashed_fences
 from harness.delivery.job import Job, build_job
 from harness.delivery.types import Delivery, JobSpec, Timeouts
-from harness.features.bundles.queries import delete_rows, keep_results, lock_new_rows
 from harness.outcomes.outcome import Times
+from harness.store.store import Store
 from harness.transaction.types import Committed, TransactionOptions
 
 log = logging.getLogger("harness")
@@ -224,3 +226,36 @@ class SharedAttempt:
     def _reach(self, point: str, positions: list[int]) -> None:
         for position in positions:
             failpoint(point, self.members[position].delivery.arrival.job_id)
+
+
+# -- SQL that handles all jobs in one statement. The caller holds their fences -----------------------------------------
+
+
+def lock_new_rows(session: Session, store: Store, consumer: str, job_ids: Sequence[str]) -> dict[str, int]:
+    """Lock the inbox rows of those jobs that are on their first delivery, and return their generations by job ID."""
+    sql = (
+        f"WITH locked AS (SELECT job_id, generation FROM {store.inbox.table.fullname} WHERE consumer = %(consumer)s "
+        "AND job_id = ANY(%(ids)s::text[]) AND attempts = 0 AND deliveries = 1 AND letter_id IS NULL FOR UPDATE) "
+        "SELECT array_agg(job_id), array_agg(generation) FROM locked"
+    )
+    ids, generations = first_row(session.connection(), sql, {"consumer": consumer, "ids": [*job_ids]})
+    return dict(zip(ids or (), generations or (), strict=True))
+
+
+def delete_rows(session: Session, store: Store, consumer: str, job_ids: Sequence[str]) -> None:
+    """Delete inbox rows that `lock_new_rows` has locked."""
+    sql = (
+        f"DELETE FROM {store.inbox.table.fullname} WHERE consumer = %(consumer)s AND job_id = ANY(%(ids)s::text[]) "
+        "RETURNING 1"
+    )
+    first_row(session.connection(), sql, {"consumer": consumer, "ids": [*job_ids]})
+
+
+def keep_results(session: Session, store: Store, consumer: str, results: Mapping[str, bytes]) -> None:
+    """Store results with their fences, by job ID."""
+    sql = (
+        f"UPDATE {store.fence.table.fullname} "
+        "SET result = (%(results)s::bytea[])[array_position(%(ids)s::text[], job_id::text)] "
+        "WHERE consumer = %(consumer)s AND job_id = ANY(%(ids)s::text[]) RETURNING 1"
+    )
+    first_row(session.connection(), sql, {"consumer": consumer, "ids": [*results], "results": [*results.values()]})

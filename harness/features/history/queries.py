@@ -16,6 +16,8 @@ from harness.core.durations import clamp_time
 from harness.features.history.batches import MAX_SPAN, PackedRuns, unpack
 from harness.features.history.search import SearchRejected
 from harness.features.history.values import INDEXED_PREFIX, RunFilter, StoredRun, build_keys, get_indexed_part, hash_id
+from harness.outcomes.outcome import Pruned
+from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import PageCursor, Tables
 
@@ -25,6 +27,8 @@ CHUNK = 100
 READ_AHEAD = 10
 #: Batches that a search by ID prefix may read without finding a match in them.
 MAX_MISSES = 60
+#: Batches that one transaction deletes.
+PRUNED_AT_ONCE = 1000
 _ONE = "service = :service AND at = :at AND id = :id"
 #: The history is not worth a wait for the disk or a standby, nor for a lock while it holds the shared connection.
 _PREPARE_WRITE = (
@@ -258,3 +262,23 @@ def _build_overlap(parameter: str, keys: list[int]) -> str:
 
 def _pack(batch: PackedRuns) -> dict[str, Any]:
     return {"size": batch.size, "keys": batch.keys, "runs": batch.data}
+
+
+def prune_history(harness: Runtime) -> int:
+    """Delete the batches beyond the history's age and size, even if it is off now, and return their number."""
+    settings = harness.settings
+    batches = harness.store.get(RunBatches)
+    with harness.database.begin("prune_plan") as session:
+        if not batches.is_available(session, "SELECT, DELETE"):
+            return 0
+        expiry = batches.find_expiry(session, settings.service, settings.history_ttl, settings.history_max_bytes)
+    total = 0
+    deleted = PRUNED_AT_ONCE
+    while deleted == PRUNED_AT_ONCE:
+        with harness.database.begin("prune_history") as session:
+            harness.store.fence.set_lock_timeout(session, 5000)
+            deleted = batches.prune(session, settings.service, expiry, PRUNED_AT_ONCE)
+        total += deleted
+    if total:
+        harness.events.emit(Pruned(batches.table.name, total, settings.service))
+    return total

@@ -13,20 +13,23 @@ from harness.arguments.validation import Signature
 from harness.core.callables import requiring_value
 from harness.core.errors import UsageError
 from harness.delivery.types import JobSpec
-from harness.jobs.options.arguments import INJECT_INTO_CALL, VALIDATE
-from harness.jobs.options.atomic import ATOMIC
-from harness.jobs.options.commits import DEFER_COMMITS, SEND_ON_COMMIT
-from harness.jobs.options.deduplication import CONSUMER, REMEMBER
-from harness.jobs.options.dispatch import MAX_IN_FLIGHT, ON_DEAD
+from harness.jobs.options.delivery import (
+    CONSUMER,
+    INJECT_INTO_CALL,
+    MAX_IN_FLIGHT,
+    ON_DEAD,
+    ON_EXPIRED,
+    REMEMBER,
+    SOFT_TIME_LIMIT,
+    TIME_LIMIT,
+    VALIDATE,
+)
 from harness.jobs.options.effects import CLAIM_MARGIN, EFFECTS, UNKNOWN
-from harness.jobs.options.expiry import ON_EXPIRED
 from harness.jobs.options.lock import LOCK
 from harness.jobs.options.messages import apply_job_options, describe_invalid_option
 from harness.jobs.options.option import Definition, Option
-from harness.jobs.options.replays import CAN_REPLAY, MAX_AGE, MAX_REPLAYS
-from harness.jobs.options.retries import PERMANENT, POLICY, RETRY
-from harness.jobs.options.time_limits import SOFT_TIME_LIMIT, TIME_LIMIT
-from harness.jobs.options.together import TOGETHER
+from harness.jobs.options.retries import CAN_REPLAY, MAX_AGE, MAX_REPLAYS, PERMANENT, POLICY, RETRY
+from harness.jobs.options.transaction import ATOMIC, DEFER_COMMITS, SEND_ON_COMMIT, TOGETHER
 from harness.jobs.options.values import printable
 from harness.jobs.transactions import build_spec_fields
 from harness.runtime import Runtime

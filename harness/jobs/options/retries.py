@@ -1,23 +1,25 @@
-"""`policy=`, `permanent=`, `retry=` and Celery's `max_retries=`: which errors are retried, and when."""
+"""Which errors are retried and when, and which dead letters are replayed automatically."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from celery import Task
 from celery.exceptions import Ignore, Reject
-from pydantic import InstanceOf
+from pydantic import Field, InstanceOf, NonNegativeInt
 from tenacity import stop_after_attempt, stop_never
 
+from harness.arguments.hints import read_signature
 from harness.canvas.builtins import BUILTIN_JOBS
+from harness.core.callables import reject_async
 from harness.core.errors import ConfigError, UsageError
 from harness.core.text import safe_repr
 from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
 from harness.failures.failure import ErrorMatchers, Failure, Kind, has_requested_retry, matches
 from harness.failures.policy import Policy, backoff
 from harness.jobs.options.option import Definition, Option, is_own_attribute, warn_once
-from harness.jobs.options.values import ERRORS, Errors, reject_async_predicates
+from harness.jobs.options.values import ERRORS, Errors, Function, reject_async_predicates
 
 #: Celery's default `max_retries`, as a distinct object. A task that leaves it unset follows the job's policy.
 BY_POLICY: Final = float(Task.max_retries)
@@ -195,4 +197,49 @@ RETRY = Option(
     check=lambda errors, definition: reject_async_predicates(errors, definition.name, "retry"),
     fields=_build_retry,
     attribute="_retry_only",
+)
+
+
+def _check_gate(gate: Callable[..., object] | None, definition: Definition) -> None:
+    """Reject an async gate, and one that cannot be called with two positional arguments."""
+    if gate is None:
+        return
+    reject_async(gate, f"{definition.name}: can_replay=", "session, arguments")
+    try:
+        signature = read_signature(gate, follow_wrapped=False)  # a decorator may supply or drop arguments
+    except TypeError, ValueError:  # it has none
+        return
+    try:
+        signature.bind("session", "arguments")
+    except TypeError as error:
+        raise UsageError(
+            f"{definition.name}: can_replay= cannot be called with (session, arguments): {error}. Give it these two "
+            "parameters."
+        ) from None
+
+
+CAN_REPLAY = Option(
+    name="can_replay",
+    type=Function | None,
+    default=None,
+    expected="a function of (session, arguments), or None",
+    doc="a function `(session, arguments) -> bool` that allows automatic replay of a dead letter.",
+    shares_transaction=True,
+    check=_check_gate,
+)
+MAX_REPLAYS = Option(
+    name="max_replays",
+    type=NonNegativeInt,
+    default=3,
+    expected="a whole number, 0 or more",
+    doc="how often `can_replay` may replay one dead letter. Defaults to 3.",
+    shares_transaction=True,
+)
+MAX_AGE = Option(
+    name="max_age",
+    type=Annotated[float, Field(gt=0, allow_inf_nan=False)],
+    default=7 * 86_400.0,
+    expected="a positive number of seconds",
+    doc="seconds for which `can_replay` may replay a dead letter. Defaults to 7 days.",
+    shares_transaction=True,
 )

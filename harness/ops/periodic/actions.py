@@ -15,7 +15,7 @@ from harness.core.text import with_app
 from harness.delivery.types import JobSpec
 from harness.failures.failure import Reason
 from harness.failures.failure_records import PartialFailure
-from harness.features.history.pruning import prune_history
+from harness.features.history.queries import prune_history
 from harness.features.limits.queries import LimitKeys
 from harness.features.once.api import get_once_databases
 from harness.features.once.pruning import prune_once_databases, prune_once_fences

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from harness.db.errors import DatabaseUnavailable
-from harness.features.history import pruning, queries, recorder
+from harness.features.history import queries, recorder
 from harness.features.history.batches import pack, unpack
 from harness.features.history.recorder import HistoryRecorder
 from harness.features.history.values import RunFilter, Term, build_keys
@@ -208,7 +208,7 @@ def test_prune_deletes_by_age_even_if_the_history_is_off(place: Place, shell: Sh
 @pytest.mark.slow
 @both_drivers
 def test_prune_deletes_the_oldest_beyond_the_size(place: Place, shell: Shell, monkeypatch) -> None:
-    monkeypatch.setattr(pruning, "PRUNED_AT_ONCE", 100)
+    monkeypatch.setattr(queries, "PRUNED_AT_ONCE", 100)
     runs = list(traffic(9000, 9000))
     record(place.database, runs, together=5)
     shell("prune")
