@@ -1,22 +1,17 @@
 """Hook into Celery once an app has a `Harness` or a job. Importing the package leaves Celery unchanged."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from celery import Celery, signals
+from celery import Celery, Task, signals
 
 from harness.canvas import correlation, patches
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.failures.frames import note_job_file
 from harness.runtime import Runtime, has_harness, is_job
 lazy from harness.jobs import beat
-
-if TYPE_CHECKING:
-    from celery import Task
 
 #: The app's attribute that lists what its first job installs.
 _WAITING = "harness_on_first_job"

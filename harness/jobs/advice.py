@@ -1,10 +1,7 @@
 """Name the form that works when one transaction surprises a job's author."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from celery.exceptions import MaxRetriesExceededError, Retry
 from celery.exceptions import TimeoutError as ResultTimeout
@@ -12,9 +9,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from harness.core.errors import RetryLater, TransactionRefused
 from harness.jobs.options.option import warn_once
 from harness.transaction.changes import MAX_LINKS
-
-if TYPE_CHECKING:
-    from harness.transaction.transaction import JobTransaction
+from harness.transaction.transaction import JobTransaction
 
 _FAILURE_WRITE = (
     "saved a change while it handled an error, and then failed with that error. The change is rolled back with the "

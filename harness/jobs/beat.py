@@ -6,15 +6,14 @@ start of the window is used. If a scheduler sends several variants of an entry, 
 suffix derived from the variant.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celery import Celery
 from celery.beat import BeatLazyFunc, Scheduler
 from celery.schedules import crontab, schedule, solar
 from celery.utils.time import maybe_make_aware
@@ -24,9 +23,6 @@ from harness.arguments.message import digest
 from harness.core.job_ids import normalize_id
 from harness.outcomes.totals import BEAT_ENTRY
 from harness.runtime import is_job
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 log = logging.getLogger("harness")
 

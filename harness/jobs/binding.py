@@ -112,7 +112,8 @@ def _configure(cls: JobClass, base: JobClass, rebased: bool) -> None:
     own = inspect.getattr_static(cls, "throws")
     cls.throws = own if isinstance(own, Throws) else Throws(own)
     # Celery's own check would also run in beat and the canvas, where its error is lost.
-    cls.checks_arguments, cls.typing = cls.checks_arguments or bool(cls.typing), False
+    cls.checks_arguments = cls.checks_arguments or bool(cls.typing)
+    cls.typing = False
     # Celery calls an errback with several parameters in-process. With one, it sends a message.
     cls.__header__ = staticmethod(_errback_signature)
     cls._dump_pydantic_arguments = None  # `Signature.write` covers `pydantic=True`
@@ -205,8 +206,9 @@ def check_handler(job: type[Task], function: Any, bound: bool) -> None:
         first = next(iter(read_signature(function).parameters.values()), None)
     except TypeError, ValueError:
         return  # `Signature.of` reports it
-    is_self = first is not None and first.name in ("self", "cls") and first.annotation is first.empty
-    if first is not None and is_self and not bound and "run" in job.__dict__:
+    if first is None or bound:
+        return
+    if first.name in ("self", "cls") and first.annotation is first.empty and "run" in job.__dict__:
         raise UsageError(
             f"{job.name}: the first parameter is {first.name!r}, but the job is not bound. Set bind=True to receive "
             "the task. If this is a method, use a module-level function instead."

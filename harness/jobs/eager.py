@@ -1,10 +1,8 @@
 """Run a job in the calling process, for `apply()` and `task_always_eager`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sqlalchemy.exc import DBAPIError
 
@@ -23,10 +21,8 @@ from harness.delivery.types import Delivery
 from harness.failures.failure import Failure, Kind, has_requested_retry
 from harness.jobs.success_hooks import ResultUnknown, has_success_hook
 from harness.outcomes.outcome import Completed, Duplicate
+from harness.runtime import JobBase
 from harness.store.inbox import Arrival
-
-if TYPE_CHECKING:
-    from harness.runtime import JobBase
 
 log = logging.getLogger("harness")
 

@@ -1,12 +1,10 @@
 """Choose a job's transaction from its handler: the type of its session, and whether it is a coroutine."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Annotated, Any, get_args, get_origin
+from typing import Annotated, Any, get_args, get_origin
 
 from celery import Task
 
@@ -14,14 +12,13 @@ from harness.arguments.validation import Signature
 from harness.core.errors import ConfigError, SignatureError, UsageError
 from harness.db.session import WorkSession
 from harness.jobs.send.sending import capture_on_commit
-
-if TYPE_CHECKING:
-    from harness.runtime import JobBase
+from harness.runtime import JobBase
 
 
-def check_transaction_options(job: type[JobBase], signature: Signature, *, atomic: bool = True) -> None:
+def check_transaction_options(job: type[JobBase], signature: Signature, *, atomic: bool) -> None:
     """Raise UsageError for options and parameters that cannot work together."""
-    if _is_async_session(get_session_type(signature)) and not is_async(job):
+    takes_async_session = hasattr(get_session_type(signature), "sync_session_class")
+    if takes_async_session and not is_async(job):
         raise SignatureError(f"{job.name} takes an AsyncSession, so it must be an async def function.")
     shared = job.together is not None or signature.batch_parameter is not None
     if not atomic or (not shared and job.effects != "external"):
@@ -62,10 +59,6 @@ def get_session_type(signature: Signature) -> type | None:
             hint: type = signature.full.parameters[name].annotation
             return get_args(hint)[0] if get_origin(hint) is Annotated else hint
     return None
-
-
-def _is_async_session(session_type: type | None) -> bool:
-    return hasattr(session_type, "sync_session_class")
 
 
 def find_early_commit(job: type[Task], signature: Signature, methods: tuple[str, ...]) -> str | None:

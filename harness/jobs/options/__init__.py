@@ -1,11 +1,9 @@
 """The core's job options, and the functions that read and check all options (see `harness.options`)."""
 
-from __future__ import annotations
-
 import inspect
 import textwrap
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery import Task
 
@@ -26,29 +24,11 @@ from harness.jobs.options.delivery import (
 )
 from harness.jobs.options.effects import CLAIM_MARGIN, EFFECTS, UNKNOWN
 from harness.jobs.options.lock import LOCK
-from harness.jobs.options.messages import apply_job_options, describe_invalid_option
 from harness.jobs.options.option import Definition, Option
 from harness.jobs.options.retries import CAN_REPLAY, MAX_AGE, MAX_REPLAYS, PERMANENT, POLICY, RETRY
 from harness.jobs.options.transaction import ATOMIC, DEFER_COMMITS, SEND_ON_COMMIT, TOGETHER
-from harness.jobs.options.values import printable
 from harness.jobs.transactions import build_spec_fields
-from harness.runtime import Runtime
-
-if TYPE_CHECKING:
-    from harness.runtime import JobBase
-
-__all__ = [
-    "CORE_OPTIONS",
-    "apply_job_options",
-    "build_spec",
-    "check_options",
-    "check_send",
-    "declare_options",
-    "describe_invalid_option",
-    "document_options",
-    "printable",
-    "read_options",
-]
+from harness.runtime import JobBase, Runtime
 
 #: In the order of the reference and of their checks.
 CORE_OPTIONS: tuple[Option, ...] = (

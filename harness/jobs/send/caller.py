@@ -191,5 +191,5 @@ def _find_engine(session: Any) -> Any:
         session = getattr(session, "sync_session", session)
         bind = session.get_bind() if hasattr(session, "get_bind") else session
         return getattr(bind, "engine", bind)
-    except Exception:
+    except Exception:  # the application's own `get_bind` may need a mapper, and raise anything without one
         return None

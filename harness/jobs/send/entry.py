@@ -1,13 +1,12 @@
 """Build an inbox row from a call to `enqueue`, with the message that `.delay()` would have sent."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
+from celery import Celery
 from celery.canvas import Signature, maybe_signature
 from celery.local import Proxy
 from kombu import Queue
@@ -25,15 +24,14 @@ from harness.canvas.callbacks import InvalidCallback, validate_callbacks
 from harness.core.errors import UsageError
 from harness.core.ids import uuid7
 from harness.core.job_ids import normalize_id
-from harness.jobs.options import check_send, describe_invalid_option, printable
+from harness.jobs.options import check_send
+from harness.jobs.options.messages import describe_invalid_option
+from harness.jobs.options.values import printable
 from harness.jobs.send.send_checks import reject_own_id
 from harness.jobs.task import JobTask
 from harness.runtime import is_job
 from harness.store.enqueue import Entry
 from harness.store.inbox import Arrival
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def _job_id(text: str) -> str:

@@ -4,17 +4,13 @@ Celery publishes from an `on_commit` callback, so a crash after the commit loses
 because applications derive their own task classes from it, and the methods send no signal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celery import Task
 from celery.contrib.django.task import DjangoTask
 from django.db import DEFAULT_DB_ALIAS
-
-if TYPE_CHECKING:
-    from celery import Task
 
 #: Returns whether a message that an app sends now is written to the transaction of a Django database alias.
 IsStored = Callable[[Any, str], bool]

@@ -1,9 +1,11 @@
 """Reject or warn of a send that will not do what it seems to."""
 
-import sys
+import os
 import warnings
+from pathlib import Path
 from uuid import UUID
 
+import celery
 from kombu.utils import json
 
 from harness.core.errors import DualWrite, UsageError
@@ -48,6 +50,8 @@ def _keeps_uuid(serializer: str) -> bool:
 
 #: The tasks for which a `DualWrite` warning was already issued.
 _warned: set[str] = set()
+#: The folders of the harness and Celery. A warning is attributed to the first caller outside them.
+_LIBRARIES = (f"{Path(__file__).parents[2]}{os.sep}", f"{Path(celery.__file__).parent}{os.sep}")
 
 
 def warn_of_dual_write(task: JobBase) -> None:
@@ -60,13 +64,4 @@ def warn_of_dual_write(task: JobBase) -> None:
         "even one that rolls back. To send it once, on commit, use harness.enqueue(session, job, …) or set "
         "send_on_commit=True."
     )
-    warnings.warn(DualWrite(text), stacklevel=_find_stacklevel())
-
-
-def _find_stacklevel() -> int:
-    """Return the `stacklevel` that attributes the caller's warning to application code."""
-    frame = sys._getframe(2)
-    level = 2
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("harness.", "celery.")):
-        frame, level = frame.f_back, level + 1
-    return level
+    warnings.warn(DualWrite(text), skip_file_prefixes=_LIBRARIES)

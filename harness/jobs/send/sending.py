@@ -4,8 +4,6 @@ Each row is written as its message is sent, so PostgreSQL itself discards it whe
 this app becomes an ordinary inbox row. Any other message goes to the outbox (see `harness.relay.outbox`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -13,8 +11,9 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celery import Celery
 from kombu import Queue
 from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
@@ -46,9 +45,6 @@ from harness.store.enqueue import Enqueued, Entry, Steps
 from harness.store.inbox import Arrival, outside_consumer
 from harness.transaction.notify import hint_now
 from harness.transaction.transaction import JobTransaction, current_transaction, suspended
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 @dataclass(slots=True)
