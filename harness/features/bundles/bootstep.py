@@ -22,11 +22,7 @@ class BundlesStep(bootsteps.Step):
             on_spawn(worker, _prepare_spawned_process, memory)
             return
         map_progress_memory()
-        on_first_job(worker.app, partial(signals.worker_process_init.connect, _install_quota))
-
-
-def _install_quota(**_: Any) -> None:
-    QUOTA.install()
+        on_first_job(worker.app, partial(signals.worker_process_init.connect, QUOTA.install))
 
 
 def _prepare_spawned_process(harness: Runtime, memory: mmap.mmap) -> None:

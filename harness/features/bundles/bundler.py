@@ -119,7 +119,7 @@ class Bundler(Dispatcher):
     def _place(self, request: JobRequest, filling: dict[BundleKey, Bundle]) -> Bundle | None:
         """Add a request to a bundle that has capacity. Return the bundle if it had to be created."""
         task = request.task
-        (hard, soft) = request.time_limits
+        hard, soft = request.time_limits
         together = task.spec.together
         seconds = self._durations.get(request.type, UNMEASURED)
         shared = (task.name, header_string(request.request_dict.get(TENANT))) if together else None

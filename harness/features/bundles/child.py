@@ -26,7 +26,7 @@ class TaskQuota:
 
     remaining = sys.maxsize
 
-    def install(self) -> None:
+    def install(self, **_: Any) -> None:
         """Exit this pool process once the quota is used up. Call before its work loop starts.
 
         billiard has no hook between two tasks, so this wraps the function that waits for the next one.
@@ -65,7 +65,8 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
     """
     started = time.monotonic()
     progress = BundleProgress(slot)
-    calls, deadline = calls[: QUOTA.remaining + 1], started + START_WINDOW
+    calls = calls[: QUOTA.remaining + 1]
+    deadline = started + START_WINDOW
     replies: dict[int, bytes] = {}
 
     def publish(position: int, reply: Reply, seconds: float) -> bool:
@@ -93,7 +94,8 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
             if not HANDOVER.is_expected:
                 HANDOVER.release()
             ended = time.monotonic()
-            published, began = publish(position, reply, ended - began + load_seconds), ended
+            published = publish(position, reply, ended - began + load_seconds)
+            began = ended
     finally:
         HANDOVER.is_expected = False
         HANDOVER.release()

@@ -131,13 +131,15 @@ def run_shared(
     jobs = {position: job for position in sorted(first.values()) if (job := _load(calls[position]))}
     if len(jobs) < 2 or time.monotonic() > deadline or not progress.reserve(len(calls)):
         return
+
+    def bind_batch(positions: Sequence[int]) -> Handler:
+        return _bind_batch([jobs[position] for position in positions])
+
     callbacks = BundleCallbacks(
         running=progress.set_running,
         interrupts=pool_is_ending,
         stop=lambda: progress.is_stopped or time.monotonic() > deadline,
-        batch=(lambda positions: _bind_batch([jobs[n] for n in positions]))
-        if task.spec.signature.batch_parameter
-        else None,
+        batch=bind_batch if task.spec.signature.batch_parameter else None,
     )
     started = time.monotonic()
     result = _attempt(jobs, callbacks)
@@ -180,7 +182,7 @@ def _load(call: JobCall) -> _SharedJob | None:
         return None
     try:
         return _SharedJob(current, *spec.signature.validate(current.request["args"], current.request["kwargs"]))
-    except Exception:
+    except Exception:  # the job then runs alone, where the executor records why its arguments are invalid
         return None
 
 

@@ -122,9 +122,11 @@ class Describer:
         task = self._get_task(name)
         if task.detail is _Detail.nothing:
             return None, True
-        call = _decode(message)
-        if not is_call(call) and not task.is_named and _may_be_encrypted(message):
-            return None, True
+        call: Any = load_call(message)
+        if not is_call(call):
+            if not task.is_named and _may_be_encrypted(message):
+                return None, True
+            call = {"body": ""}  # a view that makes `Masker` use the reprs
         if is_call(call) and not task.declares_secret and is_plain(call, message.headers):
             masked = call
             omitted: dict[tuple[str, Any], int] = {}
@@ -166,7 +168,8 @@ class Describer:
 
     def _read_headers(self, name: str, headers: Mapping[str, Any]) -> dict[str, Any]:
         """Return the headers for `harness_levels`. The application's own follow the rules for arguments."""
-        masked = _mask_own_headers(headers)
+        kept = {key: value for key, value in headers.items() if key not in ("argsrepr", "kwargsrepr")}
+        masked: dict[str, Any] = mask_by_name(mask_headers(jsonable(kept)))
         detail = self._get_task(name).detail
         if detail is _Detail.full:
             return masked
@@ -257,12 +260,6 @@ def _may_be_secret(parameter: inspect.Parameter) -> bool:
     return is_credential(parameter.name) or mask_by_hint("", parameter.annotation) != ""
 
 
-def _decode(message: Message) -> Any:
-    """Return a JSON message's `args` and `kwargs`, or a view that makes `Masker` use their reprs."""
-    call = load_call(message)
-    return call if is_call(call) else {"body": ""}
-
-
 def _omit_long(call: Any) -> tuple[Any, dict[tuple[str, Any], int]]:
     """Blank the arguments that are not worth masking, and return the lengths of those that were too long."""
     if not is_call(call):
@@ -292,9 +289,3 @@ def _list_named(task: _Task, call: Mapping[str, Any]) -> list[tuple[str, Any]]:
         is_named = index < len(task.positional) and task.positional[index] not in call["kwargs"]
         named.append((task.positional[index] if is_named else str(index + 1), value))
     return named + list(call["kwargs"].items())
-
-
-def _mask_own_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
-    kept = {name: value for name, value in headers.items() if name not in ("argsrepr", "kwargsrepr")}
-    masked: dict[str, Any] = mask_by_name(mask_headers(jsonable(kept)))
-    return masked

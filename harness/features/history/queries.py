@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import batched
 from typing import Any, NamedTuple
 
 from sqlalchemy import func, text
@@ -244,7 +244,7 @@ class RunBatches:
             FROM unnest(CAST(:times AS timestamptz[]), CAST(:ids AS bigint[])) AS wanted (at, id) CROSS JOIN LATERAL (
                 SELECT runs FROM {self._name} WHERE service = :service AND at = wanted.at AND id = wanted.id OFFSET 0
             ) stored ORDER BY wanted.at DESC, wanted.id DESC""")
-        while wanted := list(islice(batches, READ_AHEAD)):
+        for wanted in batched(batches, READ_AHEAD, strict=False):
             times, ids = map(list, zip(*wanted, strict=True))
             rows = session.execute(query, {"service": service, "times": times, "ids": ids}).all()
             yield from ((row.at.astimezone(UTC), row.id, bytes(row.runs)) for row in rows)

@@ -83,8 +83,8 @@ def build_keys(run: StoredRun) -> set[int]:
         hash_key("task", run.task),
         hash_key("queue", run.queue),
         hash_key("worker", run.worker),
+        hash_key("outcome", run.outcome),
     }
-    keys.add(hash_key("outcome", run.outcome))
     if len(run.job_id) > INDEXED_PREFIX:
         keys.add(_hash_prefix(run.job_id))
     if run.outcome != "completed":  # most batches hold a busy task's success and another task's retry

@@ -42,11 +42,9 @@ class ReceivedMessages:
     """Queries on `received`."""
 
     def __init__(self, tables: Tables) -> None:
-        table = tables.received
-        fences = tables.processed_jobs
-        self.table = table
         self._tables = tables
-        name = table.fullname
+        name = tables.received.fullname
+        fences = tables.processed_jobs
         self._insert = with_texts(
             f"""
             INSERT INTO {name} (service, source, consumer, task, job_id, digest, body, headers)
@@ -106,7 +104,7 @@ class ReceivedMessages:
         query = f"""
             WITH k AS MATERIALIZED (
                 SELECT id, source, job_id, consumer, task, digest, received_at, state, ended_at
-                FROM {self.table.fullname}
+                FROM {self._tables.received.fullname}
                 WHERE service = :service AND (CAST(:source AS text) IS NULL OR source = :source)
                   AND received_at >= now() - CAST(:since AS interval)
                 ORDER BY received_at DESC, id DESC LIMIT :limit

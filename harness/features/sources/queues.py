@@ -188,35 +188,31 @@ class OneQueue(QueueSubscription):
         return QueueConsumer(source, self.queue, self.prefetch, self._take, declare=self.declare)
 
 
+@dataclass(eq=False, repr=False)
 class QueueConsumer:
     """One source's channel, which passes each message to `take`."""
 
-    def __init__(
-        self, source: Source, queue: Queue, prefetch: int, take: Callable[[Source, Any], None], *, declare: bool
-    ) -> None:
-        self.source = source
-        self.queue = queue
-        self.prefetch = prefetch
-        self.take = take
-        self.declare = declare
-        self.consumer: Any = None
-        self._connection: Any = None
-        self._logged: str | None = None
-        self._maybe_stream: list[Any] = []
-        """Messages with a stream header. Any sender can set that, so `check_for_stream` verifies it."""
+    source: Source
+    queue: Queue
+    prefetch: int
+    take: Callable[[Source, Any], None]
+    declare: bool
+    consumer: Any = None
+    _connection: Any = None
+    _logged: str | None = None
+    _maybe_stream: list[Any] = field(default_factory=list)
+    """Messages with a stream header. Any sender can set that, so `check_for_stream` verifies it."""
 
     @property
     def is_open(self) -> bool:
         """Whether the consumer has started."""
         return self.consumer is not None
 
-    def begin(self, connection: Any) -> bool:
-        """Start consuming. Return False if already started, or after logging a failure."""
-        if self.is_open:
-            return False
+    def begin(self, connection: Any) -> None:
+        """Start consuming unless it has started, or else log why the queue is unusable."""
         try:
-            if not self._declare(connection):
-                return False
+            if self.is_open or not self._declare(connection):
+                return
             channel = connection.channel()
             queue = self.queue(channel)
             consumer = Consumer(channel, [queue], auto_declare=False, on_message=self._on_message, accept=None)
@@ -225,11 +221,10 @@ class QueueConsumer:
             consumer.consume()
         except (NotFound, AccessRefused, PreconditionFailed) as error:
             self._log_unusable(str(error))
-            return False
+            return
         self.consumer = consumer
         self._logged = None
         self._connection = connection
-        return True
 
     def end(self) -> None:
         """Stop consuming."""
@@ -254,8 +249,8 @@ class QueueConsumer:
         if "x-stream-offset" in (message.headers or ()):
             # Ask the broker later. A nested wait inside this callback could consume another request's reply.
             self._maybe_stream.append(message)
-            return
-        self.take(self.source, message)
+        else:
+            self.take(self.source, message)
 
     def _declare(self, connection: Any) -> bool:
         """Declare the queue or verify that it exists. Return False for a stream."""

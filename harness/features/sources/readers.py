@@ -351,13 +351,11 @@ def _incoming(reader: Fields | CloudEvents, parts: _Parts, job_id: str) -> Incom
 
 def _time(value: Any) -> datetime | None:
     """Parse an AMQP timestamp, which is a datetime or Unix seconds."""
-    try:
+    with suppress(ValueError, OverflowError, OSError):
         if isinstance(value, int) and not isinstance(value, bool):
             return datetime.fromtimestamp(value, UTC)
         if isinstance(value, datetime):
             return value if value.tzinfo else value.replace(tzinfo=UTC)
-    except ValueError, OverflowError, OSError:
-        pass
     return None
 
 

@@ -95,16 +95,13 @@ end
 #: Remove idle consumers with nothing pending. This must be atomic, because XGROUP DELCONSUMER drops pending entries.
 #: ARGV: group, idle ms.
 _REMOVE_GONE = """
-local removed = 0
 for _, row in ipairs(redis.call('XINFO', 'CONSUMERS', KEYS[1], ARGV[1])) do
   local about = {}
   for i = 1, #row, 2 do about[row[i]] = row[i + 1] end
   if about['pending'] == 0 and about['idle'] > tonumber(ARGV[2]) then
     redis.call('XGROUP', 'DELCONSUMER', KEYS[1], ARGV[1], about['name'])
-    removed = removed + 1
   end
 end
-return removed
 """
 
 
@@ -291,10 +288,9 @@ class StreamGroup:
         """Make entries claimable by the next sweep, without counting this delivery."""
         self._set_idle(keys=[self.stream], args=[self.group, self.consumer, int(min_idle * 1000), 1, *ids])
 
-    def remove_gone(self) -> int:
-        """Remove dead consumers and return their number."""
-        args = [self.group, int(GONE_AFTER.total_seconds() * 1000)]
-        return int(self._remove_gone(keys=[self.stream], args=args))
+    def remove_gone(self) -> None:
+        """Remove dead consumers."""
+        self._remove_gone(keys=[self.stream], args=[self.group, int(GONE_AFTER.total_seconds() * 1000)])
 
 
 class StreamSubscription(Subscription):

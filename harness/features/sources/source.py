@@ -19,7 +19,7 @@ from harness.core.text import masked
 from harness.features.sources.incoming import Incoming, incoming_entry, receive_steps
 from harness.features.sources.queues import NO_STREAMS, OtherBroker
 from harness.features.sources.readers import Fields
-from harness.features.sources.subscription import Origin, Reader, Source, check_exclusive
+from harness.features.sources.subscription import Origin, Reader, Source
 from harness.jobs.send.caller import is_async, run_async, run_steps
 from harness.jobs.send.entry import not_a_job
 from harness.jobs.task import JobTask
@@ -66,7 +66,6 @@ def declare_source(
     queue = None
     if origin is None:
         queue = _make_queue(name, options)
-        _check_queue(name, queue)
         if options.url is not None:
             origin, queue = OtherBroker(queue, _checked_url(name, options.url), options.declare), None
     elif not isinstance(origin, Origin):
@@ -77,7 +76,12 @@ def declare_source(
     _check_reader(name, task, reader)
     # With an origin, the only queue on the app's broker is the replay queue, which is always declared.
     made = Source(name, task, reader, queue, options.declare or origin is not None, origin)
-    check_exclusive(made, harness.sources.values())
+    for other in harness.sources.values():
+        if other.reads == made.reads:
+            raise UsageError(
+                f"source {name!r}: {made.place} is already read by the source {other.name!r}, so they would "
+                "compete for its messages. Give each its own origin, or merge them into one source."
+            )
     harness.sources[name] = made
     if origin is not None and origin.resend_window:
         task.__dict__.pop("spec", None)  # cached, and its fence retention depends on the job's sources
@@ -140,6 +144,10 @@ def _make_queue(name: str, options: QueueOptions) -> Queue:
         raise UsageError(f"source {name!r}: a Queue has its own bindings; remove exchange= and routing_keys=.")
     if options.arguments:
         queue.queue_arguments = {**(queue.queue_arguments or {}), **options.arguments}
+    if (queue.queue_arguments or {}).get("x-queue-type") == "stream":
+        raise UsageError(f"source {name!r}: {NO_STREAMS}")
+    if not queue.name:
+        raise UsageError(f"source {name!r}: the queue needs a name, or messages are lost while no receiver runs.")
     return queue
 
 
@@ -177,13 +185,6 @@ def _checked_url(name: str, url: Any) -> str:
         text = f"source {name!r}: url={masked(repr(url))}. Expected a broker URL, such as amqp://user:password@host//."
         raise UsageError(text) from error
     return str(url)
-
-
-def _check_queue(name: str, queue: Queue) -> None:
-    if (queue.queue_arguments or {}).get("x-queue-type") == "stream":
-        raise UsageError(f"source {name!r}: {NO_STREAMS}")
-    if not queue.name:
-        raise UsageError(f"source {name!r}: the queue needs a name, or messages are lost while no receiver runs.")
 
 
 def _check_reader(name: str, task: JobTask, reader: Any) -> None:

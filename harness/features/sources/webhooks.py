@@ -181,12 +181,11 @@ def _resolve(futures: Sequence[asyncio.Future[bool]], stored: bool) -> None:
 
 
 class HttpError(Exception):
-    """An error response. `text` tells the sender what to do."""
+    """An error response. Its message tells the sender what to do."""
 
     def __init__(self, status: int, text: str, **headers: str) -> None:
         super().__init__(text)
         self.status = status
-        self.text = text
         self.headers = headers
 
 
@@ -216,10 +215,10 @@ class Webhooks:
             return
         try:
             status = 200
-            (body, headers) = await self._respond(scope, receive)
+            body, headers = await self._respond(scope, receive)
         except HttpError as error:
             status = error.status
-            body = f"{error.text}\n".encode()
+            body = f"{error}\n".encode()
             headers = error.headers
         headers = {"content-type": "text/plain; charset=utf-8", "content-length": str(len(body)), **headers}
         fields = [(name.replace("_", "-").encode(), value.encode("latin-1")) for name, value in headers.items()]
@@ -303,9 +302,7 @@ class Webhooks:
             self.bytes -= taken
 
     def _source(self, scope: Any) -> Source:
-        path = scope["path"]
-        root = scope.get("root_path") or ""
-        source = self._by_path.get(path.removeprefix(root) if root else path)
+        source = self._by_path.get(scope["path"].removeprefix(scope.get("root_path") or ""))
         if source is None:
             raise HttpError(404, "No webhook is configured at this path.")
         return source
@@ -354,12 +351,9 @@ class Webhooks:
             self._subscription.waiting.put(held)
         else:
             await asyncio.to_thread(self._store_in_test, held)
-        try:
-            async with asyncio.timeout(STORE_TIMEOUT):
-                if await stored:
-                    return b"stored\n"
-        except TimeoutError:
-            pass
+        with suppress(TimeoutError):
+            if await asyncio.wait_for(stored, STORE_TIMEOUT):
+                return b"stored\n"
         raise _unavailable()
 
     def _store_in_test(self, held: HeldMessage) -> None:

@@ -59,7 +59,7 @@ def record_failure(
     """
     key, fallback = _keys(run)
     existing = _lock(session, store, key)
-    if existing is not None and not _belongs_to(existing, run) and not _is_replayed_by(existing, run):
+    if existing is not None and not _belongs_to(existing, run) and existing.id != run.letter_id:
         key = fallback
         existing = _lock(session, store, fallback)
     if existing is None:
@@ -173,10 +173,6 @@ def _belongs_to(dead_letter: DeadLetter, run: Run) -> bool:
 
 def _is_latest(dead_letter: DeadLetter, run: Run) -> bool:
     return dead_letter.failures[-1].get("run") == run.id
-
-
-def _is_replayed_by(dead_letter: DeadLetter, run: Run) -> bool:
-    return dead_letter.id == run.letter_id
 
 
 def _is_presumed_lost(dead_letter: DeadLetter) -> bool:

@@ -26,7 +26,7 @@ class LostRunReaper:
     After a database outage every lease has expired. The second pass gives live workers time to renew theirs.
     """
 
-    def __init__(self, on_lost: OnLost | None = None) -> None:
+    def __init__(self, on_lost: OnLost) -> None:
         self._on_lost = on_lost
         self._expired: set[str] = set()
         self._next_pass = 0.0
@@ -46,7 +46,7 @@ class LostRunReaper:
             _reap(harness, run_id, self._on_lost)
 
 
-def _reap(harness: Runtime, run_id: str, on_lost: OnLost | None) -> None:
+def _reap(harness: Runtime, run_id: str, on_lost: OnLost) -> None:
     with harness.database.begin("reap_run") as session:
         run = harness.store.get(TrackedTasks).take_expired(session, run_id)
         if run is None:
@@ -54,7 +54,7 @@ def _reap(harness: Runtime, run_id: str, on_lost: OnLost | None) -> None:
         message = f"Worker {run.worker} stopped reporting while it ran this task. The task may have finished."
         failure = Failure(Kind.crashed, VANISHED, message, fingerprint=VANISHED)
         event = record_failure(session, harness.store, run, failure)
-        if event is not None and on_lost is not None:
+        if event is not None:
             on_lost(session, harness, run, failure)
     if event is not None:
         harness.report(event)
