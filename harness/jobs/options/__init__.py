@@ -11,6 +11,7 @@ from harness.arguments.validation import Signature
 from harness.core.callables import requiring_value
 from harness.core.errors import UsageError
 from harness.delivery.types import JobSpec
+from harness.jobs.options.commits import ATOMIC, DEFER_COMMITS, SEND_ON_COMMIT, TOGETHER
 from harness.jobs.options.delivery import (
     CONSUMER,
     INJECT_INTO_CALL,
@@ -26,7 +27,6 @@ from harness.jobs.options.effects import CLAIM_MARGIN, EFFECTS, UNKNOWN
 from harness.jobs.options.lock import LOCK
 from harness.jobs.options.option import Definition, Option
 from harness.jobs.options.retries import CAN_REPLAY, MAX_AGE, MAX_REPLAYS, PERMANENT, POLICY, RETRY
-from harness.jobs.options.transaction import ATOMIC, DEFER_COMMITS, SEND_ON_COMMIT, TOGETHER
 from harness.jobs.transactions import build_spec_fields
 from harness.runtime import JobBase, Runtime
 

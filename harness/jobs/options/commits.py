@@ -1,4 +1,4 @@
-"""`atomic=`, `defer_commits=`, `send_on_commit=` and `together=`: what a job's transaction contains."""
+"""`atomic=`, `defer_commits=`, `send_on_commit=` and `together=`: when a job's writes and sends commit."""
 
 from typing import Annotated, Any
 
