@@ -6,10 +6,10 @@ from enum import Enum, auto
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
 from typing import Any
+from uuid import UUID
 
 from harness.arguments.redaction import MASK, to_snake_case
 from harness.arguments.reprs import Repr
-from harness.features.history.search import unwrap
 from harness.features.history.values import is_placeholder
 from harness.jobs.masking import is_call
 
@@ -147,8 +147,10 @@ def describe_type(value: Any) -> str:
 def _unwrap_uuid(value: Any) -> Any:
     """Return the text of a UUID in kombu's envelope or in a repr, and any other value as it is."""
     match value:
-        case {"__type__": "uuid"}:
-            return unwrap(value)
+        case {"__type__": "uuid", "__value__": {"hex": str(digits)}} if re.fullmatch("[0-9a-f]{32}", digits):
+            return str(UUID(digits))
+        case {"__type__": "uuid", "__value__": str(text)}:
+            return text
         case Repr() if value.startswith("UUID('") and _UUID.fullmatch(value[6:-2]):
             return value[6:-2]
     return value
