@@ -53,6 +53,8 @@ SKIP_TIMEOUT = 2.0
 MAX_ERROR_GROUPS = 20
 #: The matches of a search that are checked for a masked value. A guess at a secret has few.
 SEARCH_SAMPLE = 20
+#: The matches of a search for an error that are read and masked at a time.
+ERROR_BATCH = 500
 #: Celery's header of the hard and the soft limit. PostgreSQL cannot parse all stored headers, which may contain NUL.
 _TIME_LIMITS = r'"timelimit": ?(\[(?:null|[0-9.e+-]+), ?(?:null|[0-9.e+-]+)\])'
 
@@ -398,6 +400,34 @@ class DeadLetterReader(Collaborator):
         self.scope.require_everything(Permission.view_payload)
         with self.scope.begin() as session:
             return search_messages(self.scope, session, which, reveal=reveal)
+
+    def search_errors(self, which: Filter, *, reveal: bool) -> Filter:
+        """Replace a filter's `error` with the IDs that it matches, for a caller that needs every match.
+
+        A match in the masked part of an error is left out. With `reveal`, it is kept and audited.
+        """
+        if not (words := which.error):
+            return which
+        self.scope.require_everything(Permission.view_payload)
+        ids: list[int] = []
+        masked: list[tuple[str | None, int]] = []
+        before = None
+        with self.scope.begin() as session:
+            which = search_messages(self.scope, session, which)
+            while found := self.scope.summaries(session, which, limit=ERROR_BATCH, before=before):
+                for letter in found:
+                    if is_masked := self._matches_masked_error(words, letter):
+                        masked.append((letter.tenant, letter.id))
+                    if reveal or not is_masked:
+                        ids.append(letter.id)
+                before = found[-1].id
+            if reveal:
+                self.scope.audit_list(session, "dead_letter_ids", masked, reveal=True)
+        return replace(which, error=None, ids=tuple(ids) or (0,))  # no row has the ID 0
+
+    def _matches_masked_error(self, words: str, letter: Summary) -> bool:
+        shown = self.to_row(letter, payload=False).error_message
+        return shown != letter.error_message and words.lower() not in f"{letter.error_type}: {shown}".lower()
 
     def matching_ids(self, which: Filter, *, reveal: bool = False) -> list[int]:
         """Return the IDs of all matching dead letters, oldest first. A masked argument matches only with `reveal`."""

@@ -50,7 +50,6 @@ lazy from harness.ops.errors import NotFound
 lazy from harness.ops.letters.actions import DeadLetterReview
 lazy from harness.ops.letters.bulk_queries import BulkRequest
 lazy from harness.ops.letters.causes import CauseReader
-lazy from harness.ops.letters.error_search import ErrorSearch
 lazy from harness.ops.letters.messages import CauseMessages
 lazy from harness.ops.records import ErrorGroup
 lazy from harness.store.dead_letter_search import Argument, Filter
@@ -477,7 +476,7 @@ def _search(admin: Admin, which: Filter, *, reveal: bool) -> Filter:
             "read here, or the app no longer has the task that names their arguments. Select them by ID or --task.",
             err=True,
         )
-    return ErrorSearch(admin).resolve(which, reveal=reveal)
+    return admin.letters.search_errors(which, reveal=reveal)
 
 
 def _describe_unsearched() -> dict[str, list[int]]:
