@@ -282,7 +282,7 @@ class Facts:
         """kombu's driver type, such as amqp or redis, or 'unknown'."""
         try:
             return str(self.broker.transport.driver_type)
-        except Exception:
+        except Exception:  # an invalid URL or a missing library, which the check `broker` reports
             return "unknown"
 
     @cached_property

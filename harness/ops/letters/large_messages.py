@@ -151,7 +151,7 @@ def with_every_argument(letter: DeadLetter) -> DeadLetter:
 def _decode(message: Message) -> dict[str, Any] | None:
     try:
         args, kwargs, _ = decode_payload(message, _SAFE_TYPES)
-    except Exception:
+    except Exception:  # each serializer has its own errors, and the message may not be a task
         return None
     call = {"args": args, "kwargs": kwargs}
     return call if is_call(call) else None
