@@ -12,12 +12,12 @@ from celery.app import trace
 from harness.core import failpoints
 from harness.jobs.invocation import Invocation
 from harness.runtime import is_job
+from harness.testing.patching import wrap
 from harness.testing.rehearsal.calls import RehearsedCall
 from harness.testing.rehearsal.journal import WorkerJournal
 from harness.testing.rehearsal.places import find_definition, find_lines, follow_handovers
 from harness.testing.rehearsal.plans import FaultPlan
 from harness.testing.rehearsal.statements import watch_statements
-from harness.testing.rehearsal.wrapping import wrap
 from harness.transaction.guesses import Snapshot
 from harness.transaction.transaction import JobTransaction
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 from kombu import Producer
 
+from harness.testing.patching import wrap
 from harness.testing.rehearsal.handlers import Handlers
 from harness.testing.rehearsal.journal import WorkerJournal
 from harness.testing.rehearsal.messages import Messages, publish
 from harness.testing.rehearsal.statements import note_own_engines
-from harness.testing.rehearsal.wrapping import wrap
 
 
 def install(folder: Path, longest_wait: float) -> None:

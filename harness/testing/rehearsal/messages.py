@@ -18,6 +18,7 @@ from harness.brokers.capture import task_name
 from harness.brokers.postgresql import is_postgresql
 from harness.features.tracking.selection import tracked_tasks
 from harness.runtime import Runtime, is_job
+from harness.testing.patching import wrap
 from harness.testing.rehearsal.journal import (
     Fetched,
     Published,
@@ -31,7 +32,6 @@ from harness.testing.rehearsal.journal import (
 )
 from harness.testing.rehearsal.plans import SPARE_PROCESS
 from harness.testing.rehearsal.steps import TaskForm
-from harness.testing.rehearsal.wrapping import wrap
 from harness.worker.consumer import Consumer
 from harness.worker.extensions import get_extensions
 from harness.worker.reporting.runs import FinishedRun, RunListener

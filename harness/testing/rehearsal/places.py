@@ -9,8 +9,8 @@ from types import FrameType
 from typing import Any
 
 from harness.failures.frames import is_application_file
+from harness.testing.patching import wrap
 from harness.testing.rehearsal.steps import SourceLine
-from harness.testing.rehearsal.wrapping import wrap
 
 #: Coroutine methods that do their work in another thread or asyncio task, whose stack lacks their caller.
 _HANDOVERS = (

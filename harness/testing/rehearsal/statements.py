@@ -22,8 +22,8 @@ from harness.db.database import Database
 from harness.db.dbapi.batching import open_cursor
 from harness.db.dbapi.cursors import CursorOwner
 from harness.db.dbapi.drivers import TxStatus, get_status, is_asyncpg
+from harness.testing.patching import wrap
 from harness.testing.rehearsal.calls import RehearsedCall
-from harness.testing.rehearsal.wrapping import wrap
 
 _ERROR = "DO $$ BEGIN RAISE EXCEPTION 'the rehearsal has injected this error' USING ERRCODE = 'P0001'; END $$"
 #: Stands for the command tag of `executemany()`, which not every driver keeps.
