@@ -9,10 +9,10 @@ import sys
 import tempfile
 from collections.abc import Mapping
 
-from sqlalchemy import URL, make_url
+from sqlalchemy import make_url
 
 from harness.app import Harness
-from harness.dev.environment import APP_DATABASE, get_harness
+from harness.dev.environment import APP_DATABASE, get_harness, locate
 
 
 def build_url(harness: Harness, embedded: str) -> str:
@@ -35,10 +35,6 @@ def follows(app_name: str, env: Mapping[str, str]) -> bool:
     return result.returncode == 0
 
 
-def _locate(url: URL) -> tuple[str | None, int | None, str | None]:
-    return url.host, url.port, url.database
-
-
 if __name__ == "__main__":
     wanted = make_url(os.environ[APP_DATABASE])
-    sys.exit(_locate(get_harness(sys.argv[1]).database.url) != _locate(wanted))
+    sys.exit(locate(get_harness(sys.argv[1]).database.url) != locate(wanted))

@@ -1,10 +1,11 @@
 """The `dev` command."""
 
 from pathlib import Path
+from typing import Any
 
 import click
 
-from harness.dev.supervisor import run
+from harness.dev.supervisor import DevRun
 from harness.ops.cli.terminal import EXIT_CODES
 
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
@@ -18,7 +19,9 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
     show_default=True,
     help="Data directory of the embedded servers.",
 )
-@click.option("--concurrency", type=click.IntRange(1), default=2, show_default=True, help="Worker pool size.")
+@click.option(
+    "--concurrency", "pool_size", type=click.IntRange(1), default=2, show_default=True, help="Worker pool size."
+)
 @click.option(
     "-Q",
     "--queues",
@@ -37,6 +40,7 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 @click.option("--flower/--no-flower", default=None, help="Start Flower.  [default: if it is installed]")
 @click.option(
     "--configured",
+    "on_configured",
     is_flag=True,
     help="Use the app's configured servers, and create or migrate the tables there.",
 )
@@ -46,17 +50,7 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
     help="Restart the worker, beat and the console when a Python file changes in this directory or the app's package.",
 )
 @click.pass_context
-def dev(
-    ctx: click.Context,
-    data: Path,
-    concurrency: int,
-    queues: str | None,
-    loglevel: str,
-    console: bool | None,
-    flower: bool | None,
-    configured: bool,
-    reload: bool,
-) -> None:
+def dev(ctx: click.Context, /, **options: Any) -> None:
     """Run a complete development stack.
 
     Starts PostgreSQL, a broker, a worker, beat, the console and Flower; Ctrl-C stops them all. The embedded
@@ -70,15 +64,4 @@ def dev(
     name = ctx.find_root().params.get("app")
     if not isinstance(name, str):
         raise click.UsageError("Specify the Celery app: celery -A yourapp harness dev")
-    status = run(
-        name,
-        data=data,
-        pool_size=concurrency,
-        console=console,
-        flower=flower,
-        on_configured=configured,
-        reload=reload,
-        queues=queues,
-        loglevel=loglevel,
-    )
-    ctx.exit(status)
+    ctx.exit(DevRun(name, **options).run())

@@ -4,7 +4,6 @@ import secrets
 import urllib.error
 import urllib.request
 from collections.abc import Mapping
-from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
 
@@ -17,20 +16,44 @@ _PORT = 5555
 _USER = "harness"
 
 
-@dataclass(frozen=True)
 class Flower:
-    """Flower's command-line arguments, extra environment variables and URL."""
+    """Flower's command-line arguments, extra environment variables and URL, with a free port and a password.
 
-    port: int
-    path: str
-    arguments: list[str]
-    env: dict[str, str]
-    url: str
-    remark: str
+    Args:
+        folder: Keeps the password and task history between runs.
+        env: Read for FLOWER_PORT, FLOWER_URL_PREFIX, FLOWER_BASIC_AUTH and FLOWER_AUTH.
+
+    Raises:
+        ServiceError: FLOWER_PORT is not a valid port.
+    """
+
+    def __init__(self, folder: Path, env: Mapping[str, str]) -> None:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        wanted = self.port = _wanted_port(env)
+        self.remark = ""
+        if not port_is_free(wanted):
+            self.port = free_port()
+            self.remark = f"  (port {wanted} is taken by another program)"
+        self.arguments = [
+            f"--address={_ADDRESS}",
+            f"--port={self.port}",
+            "--logging=warning",
+            "--inspect_timeout=5000",  # milliseconds; the default of one second is too short on a busy machine
+            "--persistent=True",
+            f"--db={folder / 'memory'}",
+        ]
+        prefix = env.get("FLOWER_URL_PREFIX", "").strip("/")
+        self._address = f"{_ADDRESS}:{self.port}/{prefix}".rstrip("/")
+        self.url = f"http://{self._address}/"
+        self.env: dict[str, str] = {}
+        # Without a login, Flower shows task arguments to every local user and disables revoke and terminate.
+        if not (env.get("FLOWER_BASIC_AUTH") or env.get("FLOWER_AUTH") or Path("flowerconfig.py").exists()):
+            login = self.env["FLOWER_BASIC_AUTH"] = f"{_USER}:{_password(folder / 'password')}"
+            self.url = f"http://{login}@{self._address}/"
 
     def is_ready(self) -> bool:
         """Return whether Flower is serving. The login distinguishes it from another instance on the same port."""
-        request = urllib.request.Request(f"http://{_ADDRESS}:{self.port}/{self.path}workers?json=1")
+        request = urllib.request.Request(f"http://{self._address}/workers?json=1")
         if login := self.env.get("FLOWER_BASIC_AUTH"):
             request.add_header("Authorization", basic_auth(login))
         try:
@@ -41,42 +64,6 @@ class Flower:
             return error.code in (401, 403) and not login
         except OSError, HTTPException:
             return False
-
-
-def plan(folder: Path, env: Mapping[str, str]) -> Flower:
-    """Choose Flower's port and password.
-
-    Args:
-        folder: Keeps the password and task history between runs.
-        env: Read for FLOWER_PORT, FLOWER_URL_PREFIX, FLOWER_BASIC_AUTH and FLOWER_AUTH.
-
-    Raises:
-        ServiceError: FLOWER_PORT is not a valid port.
-    """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    wanted = _wanted_port(env)
-    port = wanted if port_is_free(wanted) else free_port()
-    arguments = [
-        f"--address={_ADDRESS}",
-        f"--port={port}",
-        "--logging=warning",
-        "--inspect_timeout=5000",  # milliseconds; the default of one second is too short on a busy machine
-        "--persistent=True",
-        f"--db={folder / 'memory'}",
-    ]
-    # Without a login, Flower shows task arguments to every local user and disables revoke and terminate.
-    own = not (env.get("FLOWER_BASIC_AUTH") or env.get("FLOWER_AUTH") or Path("flowerconfig.py").exists())
-    login = f"{_USER}:{_password(folder / 'password')}" if own else ""
-    prefix = env.get("FLOWER_URL_PREFIX", "").strip("/")
-    path = f"{prefix}/" if prefix else ""
-    return Flower(
-        port=port,
-        path=path,
-        arguments=arguments,
-        env={"FLOWER_BASIC_AUTH": login} if own else {},
-        url=f"http://{login}{'@' if own else ''}{_ADDRESS}:{port}/{path}",
-        remark="" if port == wanted else f"  (port {wanted} is taken by another program)",
-    )
 
 
 def _wanted_port(env: Mapping[str, str]) -> int:

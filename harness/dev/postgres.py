@@ -14,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib import metadata, util
 from pathlib import Path
 from typing import ClassVar
@@ -147,7 +148,8 @@ class Postgres(Service):
         for number, seconds in ((0, grace), (signal.SIGQUIT, 2.0), (signal.SIGKILL, 5.0)):
             deadline = time.monotonic() + seconds
             for pid in self._leftovers():
-                _signal(pid, number)
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
             while any(self._leftovers()) and time.monotonic() < deadline:
                 time.sleep(0.05)
         self._disarm_pid_file()
@@ -185,13 +187,6 @@ class Postgres(Service):
             return int(self._pid_file.read_text().split("\n")[0])
         except FileNotFoundError, ValueError:
             return None
-
-
-def _signal(pid: int, number: int) -> None:
-    try:
-        os.kill(pid, number)
-    except ProcessLookupError:
-        pass
 
 
 def find_binaries(user: tuple[int, int] | None) -> Path:

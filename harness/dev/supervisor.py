@@ -4,17 +4,17 @@ import os
 import shlex
 import signal
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
 from importlib import util
 from pathlib import Path
-from types import FrameType
 from urllib.parse import urlsplit
 
 from harness.brokers.postgresql import is_postgresql_url
 from harness.core.errors import ConfigError
 from harness.db.urls import with_driver
-from harness.dev import app_connection, flower
+from harness.dev import app_connection
 from harness.dev.edits import EditWatcher, find_source_folders
 from harness.dev.environment import (
     APP_DATABASE,
@@ -28,6 +28,7 @@ from harness.dev.environment import (
     get_harness,
     without_password,
 )
+from harness.dev.flower import Flower
 from harness.dev.postgres import Postgres
 from harness.dev.process import ServiceError, port_is_free
 from harness.dev.program import Program, echo
@@ -43,21 +44,15 @@ _CONSOLE_PORT = 8100
 _RELOADED = ("worker", "beat", "console")
 
 
-def run(
-    app_name: str,
-    *,
-    data: Path,
-    pool_size: int = 2,
-    console: bool | None = None,
-    flower: bool | None = None,
-    on_configured: bool = False,
-    reload: bool = False,
-    queues: str | None = None,
-    loglevel: str = "INFO",
-) -> int:
-    """Run PostgreSQL, a broker, a worker, beat, the console and Flower until a signal arrives.
+class _Stopped(Exception):
+    """A stop signal arrived during startup or a reload."""
 
-    Args:
+
+@dataclass
+class DevRun:
+    """One run of PostgreSQL, a broker, a worker, beat, the console and Flower.
+
+    Attributes:
         app_name: The app, as passed to `celery -A`.
         data: The folder for server data and state.
         pool_size: The worker's concurrency.
@@ -67,57 +62,46 @@ def run(
         reload: Restart the worker, beat and the console when a Python file changes.
         queues: The worker's `--queues`.
         loglevel: The log level of the worker and beat, in capitals.
-
-    Returns:
-        The exit code: 0 after a signal, 1 if a component failed.
     """
-    return _DevRun(app_name, Path(data), pool_size, console, flower, on_configured, reload, queues, loglevel).run()
 
+    app_name: str
+    data: Path
+    pool_size: int = 2
+    console: bool | None = None
+    flower: bool | None = None
+    on_configured: bool = False
+    reload: bool = False
+    queues: str | None = None
+    loglevel: str = "INFO"
 
-class _Stopped(Exception):
-    """A stop signal arrived during startup or a reload."""
-
-
-class _DevRun:
-    def __init__(
-        self,
-        app_name: str,
-        data: Path,
-        pool_size: int,
-        console: bool | None,
-        flower: bool | None,
-        on_configured: bool,
-        reload: bool = False,
-        queues: str | None = None,
-        loglevel: str = "INFO",
-    ) -> None:
-        self._app_name = app_name
-        self._on_configured = on_configured
-        self._data = data.absolute()
-        self._pool_size = pool_size
-        self._queues = queues
-        self._loglevel = loglevel
-        self._console = not find_missing() if console is None else console
-        self._flower = util.find_spec("flower") is not None if flower is None else flower
+    def __post_init__(self) -> None:
+        self.data = self.data.absolute()
+        if self.console is None:
+            self.console = not find_missing()
+        if self.flower is None:
+            self.flower = util.find_spec("flower") is not None
         self._env = dict(os.environ)
-        self._env_file = EnvFile(self._data)
+        self._env_file = EnvFile(self.data)
         self._signals = 0
         self._services: list[Service] = []
         self._programs: list[Program] = []
         self._console_port = _CONSOLE_PORT
-        self._reloads = reload
         self._has_broker = True
         self._edits: EditWatcher | None = None
         #: Identifies the servers that the app used before any edit.
         self._servers_digest = ""
 
     def run(self) -> int:
-        with self._signals_counted():
-            lock = None
+        """Run until a signal arrives, and return the exit code: 0 after a signal, 1 if a component failed."""
+        with ExitStack() as stack:
+            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+                previous = signal.signal(number, self._count_signal)
+                stack.callback(signal.signal, number, previous)
             try:
-                lock = lock_folder(self._data)
+                stack.enter_context(lock_folder(self.data))
+                stack.callback(self._stop)
                 self._start_servers()
-                if self._reloads:
+                if self.reload:
                     self._prepare_reloading()
                 self._migrate()
                 self._start_programs()
@@ -127,23 +111,9 @@ class _DevRun:
             except ServiceError as error:
                 echo("dev", f"error: {error}")
                 return 1
-            finally:
-                if lock is not None:
-                    self._stop()
-                    lock.close()
 
-    @contextmanager
-    def _signals_counted(self) -> Iterator[None]:
-        def count(number: int, frame: FrameType | None) -> None:
-            self._signals += 1
-
-        numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-        before = {number: signal.signal(number, count) for number in numbers}
-        try:
-            yield
-        finally:
-            for number, handler in before.items():
-                signal.signal(number, handler)
+    def _count_signal(self, *_: object) -> None:
+        self._signals += 1
 
     def _check_stop(self) -> None:
         if self._signals:
@@ -151,12 +121,12 @@ class _DevRun:
 
     def _start_servers(self) -> None:
         self._env_file.forget(self._env)
-        _print_status("data", f"{_short(self._data)}  (embedded servers, beat and Flower state)")
-        found = configured(self._app_name)
-        redirects_app = found.uses_app_connection and not self._on_configured
-        database, broker = (found.database, found.broker) if self._on_configured else (None, None)
+        _print_status("data", f"{_short(self.data)}  (embedded servers, beat and Flower state)")
+        found = configured(self.app_name)
+        redirects_app = found.uses_app_connection and not self.on_configured
+        database, broker = (found.database, found.broker) if self.on_configured else (None, None)
         if database is None:
-            self._start_server(postgres := Postgres(self._data / "postgres"))
+            self._start_server(postgres := Postgres(self.data / "postgres"))
             _print_status("", _prepare_psql(postgres))
             self._env[DATABASE] = with_driver(postgres.url).render_as_string(hide_password=False)
             if redirects_app:
@@ -169,7 +139,7 @@ class _DevRun:
         if not self._has_broker:
             _print_status("broker", "none: the queues are in PostgreSQL")
         elif broker is None:
-            self._start_server(valkey := Valkey(self._data / "valkey"))
+            self._start_server(valkey := Valkey(self.data / "valkey"))
             self._env |= dict.fromkeys((BROKER, *found.broker_overrides), valkey.url)
         else:
             _print_status(
@@ -178,33 +148,33 @@ class _DevRun:
         if found.results:
             self._choose_result_backend(found.results, valkey)
         unused = (found.database, found.broker if self._has_broker else None)
-        if not self._on_configured and (others := [url for url in unused if url]):
+        if not self.on_configured and (others := [url for url in unused if url]):
             _print_status("not used", f"{', '.join(map(without_password, others))}  (pass --configured to use them)")
-        if not self._on_configured:
-            self._env[FOLDER] = str(self._data)  # suppresses the worker's production-only warnings
+        if not self.on_configured:
+            self._env[FOLDER] = str(self.data)  # suppresses the worker's production-only warnings
         if self._services:
             self._env_file.write(self._env, *([APP_DATABASE] if redirects_app else []))
 
     def _choose_result_backend(self, configured_url: str, valkey: Valkey | None) -> None:
         """Keep results on an embedded server. An app without a broker gets a Valkey only if its backend is one."""
-        if self._on_configured or (valkey is None and configured_url == "django-db"):
+        if self.on_configured or (valkey is None and configured_url == "django-db"):
             _print_status("results", f"the configured backend, {without_password(configured_url)}")
         elif valkey is None and configured_url.startswith("db+"):
             self._env[RESULTS] = f"db+{self._env[DATABASE]}"
             _print_status("results", "stored in the embedded PostgreSQL")
         else:
             if valkey is None:
-                self._start_server(valkey := Valkey(self._data / "valkey"))
+                self._start_server(valkey := Valkey(self.data / "valkey"))
             self._env[RESULTS] = valkey.url.rpartition("/")[0] + "/1"
             _print_status("results", "stored in the embedded Valkey")
 
     def _redirect_app(self, embedded: str, configured_url: str) -> None:
         """Move the application's own connection to the embedded server, or raise before anything is written."""
         try:
-            self._env[APP_DATABASE] = app_connection.build_url(get_harness(self._app_name), embedded)
+            self._env[APP_DATABASE] = app_connection.build_url(get_harness(self.app_name), embedded)
         except ConfigError as error:
             raise ServiceError(f"{error} To use the app's own database, pass --configured") from error
-        if not app_connection.follows(self._app_name, self._env):
+        if not app_connection.follows(self.app_name, self._env):
             raise ServiceError(
                 f"jobs use the application's own connection, which does not follow {APP_DATABASE}. Build it from that "
                 f"variable to use the embedded PostgreSQL. Pass --configured to migrate and use "
@@ -219,7 +189,7 @@ class _DevRun:
         self._check_stop()
 
     def _celery(self, name: str, *arguments: str, mark: str = "", env: dict[str, str] | None = None) -> Program:
-        program = Program(name, ["celery", "-A", self._app_name, *arguments], self._env | (env or {}), mark)
+        program = Program(name, ["celery", "-A", self.app_name, *arguments], self._env | (env or {}), mark)
         self._programs.append(program)
         return program
 
@@ -251,11 +221,10 @@ class _DevRun:
 
     def _start_programs(self) -> None:
         """Start the programs, release their buffered output, and end with their addresses."""
-        self._data.mkdir(mode=0o700, parents=True, exist_ok=True)
         worker = self._start_worker_and_beat()
         late = self._await(worker, lambda: bool(worker.captured))
         relay = ", and a relay" if self._has_broker else ""
-        _print_status("worker", f"{self._pool_size} process{'es' if self._pool_size > 1 else ''}{relay}{late}")
+        _print_status("worker", f"{self.pool_size} process{'es' if self.pool_size > 1 else ''}{relay}{late}")
         if self._edits:
             folders = " or ".join(map(str, self._edits.folders))
             _print_status("", f"restarts when a Python file changes in {folders}")
@@ -263,9 +232,9 @@ class _DevRun:
             _print_status("", "edits to your code need a restart; pass --reload to restart automatically")
         _print_status("beat", "the app's schedule and harness maintenance")
         addresses = {}
-        if self._console and worker.poll() is None:
+        if self.console and worker.poll() is None:
             addresses["console"] = self._start_console()
-        if self._flower and worker.poll() is None:
+        if self.flower and worker.poll() is None:
             addresses["flower"] = self._start_flower()
         for program in self._programs:
             program.show()
@@ -279,14 +248,14 @@ class _DevRun:
 
     def _start_worker_and_beat(self) -> Program:
         """Start both, and return the worker."""
-        level = f"--loglevel={self._loglevel}"
-        options = [level, "--task-events", f"--concurrency={self._pool_size}"]
-        if self._queues:
-            options.append(f"--queues={self._queues}")
-        if self._loglevel not in ("DEBUG", "INFO"):  # Celery would not say that it is ready
+        level = f"--loglevel={self.loglevel}"
+        options = [level, "--task-events", f"--concurrency={self.pool_size}"]
+        if self.queues:
+            options.append(f"--queues={self.queues}")
+        if self.loglevel not in ("DEBUG", "INFO"):  # Celery would not say that it is ready
             options.append("--include=harness.dev.announce")
         worker = self._celery("worker", "--quiet", "worker", *options, mark=r" (ready)\.$")
-        schedule = f"--schedule={self._data / 'celerybeat-schedule'}"
+        schedule = f"--schedule={self.data / 'celerybeat-schedule'}"
         self._celery("beat", "--quiet", "beat", level, schedule, "--pidfile=")
         return worker
 
@@ -307,7 +276,7 @@ class _DevRun:
         """Start Flower, and return its address. It inspects workers only once, so it must start after the worker."""
 
         def start() -> tuple[Program, str]:
-            planned = flower.plan(self._data / "flower", self._env)
+            planned = Flower(self.data / "flower", self._env)
             program = self._celery("flower", "flower", *planned.arguments, env=planned.env)
             return program, planned.url + planned.remark + self._await(program, planned.is_ready)
 
@@ -333,7 +302,7 @@ class _DevRun:
             dead = [f"{service.name} (see {service.log})" for service in self._services if not service.running]
             for program in ended:
                 description = f"{program.name} (status {program.returncode})"
-                if self._reloads and program.name in _RELOADED:
+                if self.reload and program.name in _RELOADED:
                     self._stop_program(program.name)
                     echo("dev", f"ended unexpectedly: {description}; waiting for an edit")
                 else:
@@ -345,14 +314,14 @@ class _DevRun:
         return 0
 
     def _prepare_reloading(self) -> None:
-        self._edits = EditWatcher(find_source_folders(self._app_name))
+        self._edits = EditWatcher(find_source_folders(self.app_name))
         self._servers_digest = self._import_app()
         if not self._servers_digest:
             raise ServiceError("the app cannot be imported")
 
     def _import_app(self) -> str:
         """Import the app in a new interpreter. Return the digest of its servers, or print its error and return ""."""
-        program = Program("import", ["harness.dev.import_check", self._app_name], self._env, r"servers=(\w{64})$")
+        program = Program("import", ["harness.dev.import_check", self.app_name], self._env, r"servers=(\w{64})$")
         self._programs.append(program)
         while not program.ready.wait(0.05) and program.poll() is None:
             self._check_stop()
@@ -377,7 +346,7 @@ class _DevRun:
             return
         worker = self._start_worker_and_beat()
         late = self._await(worker, lambda: bool(worker.captured))
-        if self._console and worker.poll() is None:
+        if self.console and worker.poll() is None:
             self._stop_program("console")
             _print_status("console", self._start_console())
         for program in self._programs:

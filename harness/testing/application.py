@@ -7,7 +7,7 @@ from itertools import count
 from types import CodeType
 from typing import Any
 
-from sqlalchemy import URL, Connection, Engine, create_engine, event
+from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import NullPool, PoolResetState
 
@@ -17,7 +17,7 @@ from harness.core.errors import UsageError
 from harness.db.database import Database
 from harness.db.statements import inspect_sql
 from harness.db.urls import with_driver
-from harness.dev.environment import has_database
+from harness.dev.environment import has_database, locate
 from harness.jobs.transactions import is_async
 from harness.runtime import is_job
 from harness.store.django_tests import is_testing
@@ -108,7 +108,7 @@ def open_test_engine(harness: Harness, url: str, test: Any, fixtures: Collection
         return
     theirs = find_async_engine(harness)
     target = with_driver(url)
-    is_same = theirs is not None and _locate(target) == _locate(harness.database.url)
+    is_same = theirs is not None and locate(target) == locate(harness.database.url)
     if theirs and is_same and ("harness_async_session" in fixtures or _runs_async_job(harness, test)):
         with open_blocking_engine(theirs, harness.database) as engine:
             yield engine
@@ -116,10 +116,6 @@ def open_test_engine(harness: Harness, url: str, test: Any, fixtures: Collection
         yield _reused[url].execution_options()  # a copy, so that a test's listeners end with it
     else:
         yield create_engine(target, poolclass=NullPool)
-
-
-def _locate(url: URL) -> tuple[object, ...]:
-    return url.host, url.port, url.database
 
 
 def _runs_async_job(harness: Harness, test: Any) -> bool:

@@ -3,9 +3,9 @@
 import sys
 from pathlib import Path
 
-from harness.dev import supervisor
+from harness.dev.supervisor import DevRun
 
 apps = {"sources": "sourceapp", "rival": "rivalapp"}
 app = "tests.dev." + next((name for word, name in apps.items() if word in sys.argv), "devapp")
 pages = {"console": "flower" in sys.argv, "flower": "flower" in sys.argv}
-sys.exit(supervisor.run(app, data=Path(sys.argv[1]), pool_size=1, on_configured="configured" in sys.argv, **pages))
+sys.exit(DevRun(app, data=Path(sys.argv[1]), pool_size=1, on_configured="configured" in sys.argv, **pages).run())

@@ -48,7 +48,7 @@ def project(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_app_that_ignores_database_url_is_not_migrated(tmp_path, capsys):
     (tmp_path / "own_shop.py").write_text(SQLALCHEMY.format(variable="SHOP_DATABASE"))
-    assert supervisor.run("own_shop", data=tmp_path / "data") == 1
+    assert supervisor.DevRun("own_shop", tmp_path / "data").run() == 1
     output = capsys.readouterr().out
     assert "does not follow DATABASE_URL" in output
     assert "Pass --configured to migrate and use postgresql+psycopg2://127.0.0.1:1/shop" in output

@@ -206,7 +206,7 @@ def test_addresses_come_first_and_a_second_signal_kills(tmp_path: Path) -> None:
 
 
 def test_exited_worker_is_not_reported_as_ready(tmp_path: Path) -> None:
-    run = supervisor._DevRun("no.such.app", tmp_path, 1, False, False, True)
+    run = supervisor.DevRun("no.such.app", tmp_path, 1, False, False, True)
     worker = run._celery("worker", "worker", mark=r" ready\.$")
     assert worker.ready.wait(60), "waiting for readiness ends when the program exits"
     worker.wait(10)
