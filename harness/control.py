@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
+lazy import asyncio
 
 from harness.arguments.message import job_key
 from harness.core.errors import UsageError
@@ -125,13 +126,13 @@ class Controls(Runtime):
 
     async def astatus(self, job_id: JobId, *, tenant: Tenant = None, task: Any = None) -> JobStatus | None:
         """Like `status`, without blocking the event loop."""
-        return await _in_thread(self.status, job_id, tenant=tenant, task=task)
+        return await asyncio.to_thread(self.status, job_id, tenant=tenant, task=task)
 
     async def astatus_many(
         self, job_ids: Iterable[JobId], *, tenant: Tenant = None, task: Any = None
     ) -> dict[str, JobStatus]:
         """Like `status_many`, without blocking the event loop."""
-        return await _in_thread(self.status_many, job_ids, tenant=tenant, task=task)
+        return await asyncio.to_thread(self.status_many, job_ids, tenant=tenant, task=task)
 
     async def acancel(
         self,
@@ -144,15 +145,9 @@ class Controls(Runtime):
         terminate: bool = False,
     ) -> Cancellation | None:
         """Like `cancel`, without blocking the event loop."""
-        return await _in_thread(
+        return await asyncio.to_thread(
             self.cancel, job_id, tenant=tenant, task=task, actor=actor, reason=reason, terminate=terminate
         )
-
-
-async def _in_thread[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    import asyncio
-
-    return await asyncio.to_thread(function, *args, **kwargs)
 
 
 def _get_scope(tenant: object) -> Tenants:

@@ -5,10 +5,10 @@ Each part is imported on first use, which keeps SQLAlchemy and pydantic out of a
 
 from __future__ import annotations
 
-import contextlib
 import json
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeGuard, cast
 from weakref import WeakKeyDictionary
@@ -30,7 +30,6 @@ lazy from harness.db.timeouts.silence import choose_patience
 lazy from harness.delivery.context import Context
 lazy from harness.delivery.renewal import Renewer
 lazy from harness.observe import reports as observe
-lazy from harness.observe.reports import report
 lazy from harness.schema.capabilities import check_schema
 lazy from harness.settings import DAY, read_settings
 lazy from harness.store.dead_letter_search import Argument
@@ -95,7 +94,7 @@ class Runtime:
         #: Whether a send in the caller's transaction has looked at the schema's version.
         self.has_checked_schema = False
         #: Yields the session that stores a transactional send, given the caller's. Only a test replaces it.
-        self.divert_send: Callable[[Any], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
+        self.divert_send: Callable[[Any], AbstractContextManager[Any]] = nullcontext
         #: Why this process makes every job wait: it was spawned without something that their transactions need.
         self.refusal: Failure | None = None
         _by_app[app] = self
@@ -194,8 +193,7 @@ class Runtime:
     def build_context(self, delivery: Delivery, spec: JobSpec | None = None, payload: Any = None) -> Context:
         """Return the executor's context for a delivery."""
         timeouts = self.settings.get_timeouts(spec)
-        build = self._context_class
-        return build(
+        return Context(
             self.database,
             self.store,
             delivery,
@@ -205,10 +203,6 @@ class Runtime:
             highest_first=self.highest_first,
             refusal=self.refusal,
         )
-
-    @cached_property
-    def _context_class(self) -> type[Context]:
-        return Context
 
     @cached_property
     def highest_first(self) -> bool:
@@ -306,16 +300,7 @@ class Runtime:
 
     def report(self, event: JobEvent) -> None:
         """Report a committed event to its subscribers, ignoring their failures."""
-        self._report(self.database, self.store, self.events, event)
-
-    @cached_property
-    def _report(self) -> Callable[[Database, Store, Events, JobEvent], None]:
-        return report
-
-    def forked(self) -> None:
-        """Drop inherited database connections. Called automatically after a fork."""
-        if "database" in self.__dict__:
-            self.database.forked()
+        observe.report(self.database, self.store, self.events, event)
 
     def forget_settings(self) -> None:
         """Read the settings again on their next use, and rebuild what depends on them."""
@@ -328,7 +313,7 @@ class Runtime:
         self.__dict__.pop("shared", None)
         if "adapters" in self.__dict__:
             self.__dict__.pop("adapters").dispose()
-        with contextlib.suppress(KeyError):
+        if "database" in self.__dict__:
             self.__dict__.pop("database").dispose()
 
 

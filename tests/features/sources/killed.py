@@ -33,7 +33,7 @@ class Dying(QueueSubscription):
 
 
 def child() -> None:
-    harness.forked()
+    harness.database.forked()
     subscription = Dying(harness, chosen_sources(harness, ["orders"]), "dying", prefetch=1)
 
     def listen(event: object) -> None:
