@@ -22,7 +22,7 @@ from harness.jobs.transactions import is_async
 from harness.runtime import is_job
 from harness.store.django_tests import is_testing
 from harness.testing.async_driver import open_blocking_engine
-from harness.testing.sent import attribute
+from harness.testing.patching import attribute
 from harness.testing.transaction import SavepointDatabase
 from harness.transaction.misuse.probes import may_read_locks, read_locks
 from harness.transaction.proxy import CHECK_CONSTRAINTS, SavepointProxy

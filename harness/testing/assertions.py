@@ -13,7 +13,6 @@ from sqlalchemy.orm import Session
 from harness.core.job_ids import JobId, normalize_id
 from harness.failures.failure import Reason
 from harness.outcomes.state import CurrentState, JobState
-from harness.schema.tables import tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import InboxRow
@@ -97,11 +96,10 @@ def job_rows(
     session: Session, schema: str, service: str, *, job_id: JobId | None = None, mine: bool = False
 ) -> list[JobRows]:
     """Return a service's jobs. With `mine`, only those that this transaction has touched."""
-    tables = tables_of(schema)
     store = Store.of(schema)
-    fences = tables.processed_jobs
-    inbox = tables.inbox
-    dead_letters = tables.dead_letters
+    fences = store.tables.processed_jobs
+    inbox = store.tables.inbox
+    dead_letters = store.tables.dead_letters
     # Rows written by this transaction have its start time, and inbox rows also have its transaction ID.
     found: dict[Key, str | None] = {}
     for row in session.execute(
@@ -121,14 +119,15 @@ def job_rows(
             if key not in found:
                 fence = store.fence.get(session, key)
                 found[key] = None if fence is None else str(fence.state)
-    return [_rows(session, store, tables.dead_letters, service, key, state) for key, state in found.items()]
+    return [_rows(session, store, service, key, state) for key, state in found.items()]
 
 
 def _filter_by_id(table: Table, job_id: JobId | None) -> tuple[ColumnElement[bool], ...]:
     return () if job_id is None else (table.c.job_id == normalize_id(job_id),)
 
 
-def _rows(session: Session, store: Store, dead_letters: Table, service: str, key: Key, state: str | None) -> JobRows:
+def _rows(session: Session, store: Store, service: str, key: Key, state: str | None) -> JobRows:
+    dead_letters = store.tables.dead_letters
     row = store.inbox.find(session, key)
     newest = session.execute(
         select(dead_letters.c.id)
@@ -139,7 +138,7 @@ def _rows(session: Session, store: Store, dead_letters: Table, service: str, key
     letter = None if newest is None else store.dead_letters.get(session, service, newest)
     now = session.scalar(select(func.now()))
     due_in = 0.0 if row is None or now is None else max(0.0, (row.available_at - now).total_seconds())
-    read = Classifier.of(session, tables_of(store.schema)).read(service, [key.job_id])
+    read = Classifier.of(session, store.tables).read(service, [key.job_id])
     states = (load_state(each) for each in session.execute(read.sql, read.values) if each.consumer == key.consumer)
     return JobRows(key.job_id, key.consumer, state, row, due_in, letter, next(states, _UNKNOWN))
 

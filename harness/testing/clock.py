@@ -8,19 +8,24 @@ from functools import cache
 from typing import Any
 
 import tenacity.wait
-from sqlalchemy import ColumnElement, Executable, Table, func, select, text, update
+from sqlalchemy import ColumnElement, DateTime, Executable, Table, func, literal_column, select, text, update
 from sqlalchemy.orm import Session
 
-from harness.failures import policy as wait
+from harness.db.dbapi.direct import DirectSql
+from harness.failures import policy as policies
 from harness.failures.failure import classify
 from harness.failures.policy import Policy, Retry, decide
-from harness.features.limits.values import Limit
+from harness.features.limits.queries import LimitKeys
+from harness.features.limits.step import find_allowances
+from harness.features.limits.values import Allowance, Limit
+from harness.features.unique.queries import UniqueJobs
 from harness.schema.relay_error import WAITS_FOR
-from harness.schema.tables import tables_of
+from harness.schema.tables import PRIORITY_CLASS
 from harness.store.fence import Key
 from harness.store.inbox import InboxRow, seconds
+from harness.store.leases.holders import RATE, SLOT
 from harness.store.store import Store
-from harness.testing import limits
+from harness.testing.patching import attribute
 
 
 def delays(policy: Any, error: BaseException | None = None, *, queue: str = "", most: int = 100) -> list[float]:
@@ -62,15 +67,8 @@ def steady_jitter(at: float = 0.5) -> Iterator[None]:
     """
     if not 0 <= at <= 1:
         raise ValueError(f"at={at!r} must be from 0 (the shortest wait) to 1 (the longest).")
-    modules: list[Any] = [wait, tenacity.wait]
-    before = [module.random for module in modules]
-    for module in modules:
-        module.random = _Steady(at)
-    try:
+    with attribute(policies, "random", _Steady(at)), attribute(tenacity.wait, "random", _Steady(at)):
         yield
-    finally:
-        for module, own in zip(modules, before, strict=True):
-            module.random = own
 
 
 class _Steady:
@@ -97,17 +95,17 @@ class Clock:
         self.service = service
         #: The app's limits by name.
         self.limits: Mapping[str, Limit] = {}
-        self.table = tables_of(schema).inbox
+        self.table = self.store.inbox.table
 
     def next(self, session: Session) -> tuple[Key, float] | None:
         """Return the next job's key and the seconds until it is due, or None if no job is waiting."""
         row = session.execute(_select_next(self.store, self.service)).first()
         timed = None if row is None else (Key(row.job_id, row.consumer), max(0.0, float(row.due_in)))
-        paced = limits.find_next_start(session, self.store, self.service, self.limits) if self.limits else None
+        paced = _find_next_start(session, self.store, self.service, self.limits) if self.limits else None
         return min(filter(None, (timed, paced)), key=lambda found: found[1], default=None)
 
     def advance(self, session: Session, duration: float) -> None:
-        """Advance time by `duration` seconds."""
+        """Backdate the jobs, and the service's rates, holds, slots and unique keys, by `duration` seconds."""
         t = self.table
         times = (t.c.created_at, t.c.available_at, t.c.leased_until)
         session.execute(
@@ -115,7 +113,13 @@ class Clock:
             .where(*_is_mine(t, self.service))
             .values({column.name: column - seconds(duration) for column in times})
         )
-        limits.advance(session, self.store, self.service, duration)
+        if not self.store.get(LimitKeys).exists(session):
+            return
+        kept = ("sent_at", "expires_at", "holders_from")
+        for table in (self.store.get(LimitKeys).table, self.store.get(UniqueJobs).table, self.store.holders.table):
+            columns = [each for each in table.c if isinstance(each.type, DateTime) and each.name not in kept]
+            values = {column.name: column - seconds(duration) for column in columns}
+            session.execute(update(table).where(table.c.service == self.service).values(values))
 
     def lease(self, session: Session, key: Key) -> InboxRow | None:
         """Lease and return a row as the relay would."""
@@ -159,3 +163,33 @@ def _select_next(store: Store, service: str) -> Executable:
         .order_by(due, is_requeued, t.c.id)
         .limit(1)
     )
+
+
+def _find_next_start(
+    session: Session, store: Store, service: str, limits: Mapping[str, Limit]
+) -> tuple[Key, float] | None:
+    """Return the next job that a rate permits and the seconds until it does, or None if no job waits for one."""
+    if not store.waiters.list_names(DirectSql.of(session), service, "", 1, f"{RATE}:"):
+        return None
+    t = store.inbox.table
+    starts = []
+    line = select(t.c.job_id, t.c.consumer, t.c.relay_error)
+    keys = store.get(LimitKeys).table
+    if store.get(LimitKeys).has_lines(session):
+        is_awaited = (keys.c.service == service) & (t.c.relay_error == f"{WAITS_FOR}{RATE}:" + keys.c.name)
+        line = line.outerjoin(keys, is_awaited).order_by(keys.c.priority_order * literal_column(PRIORITY_CLASS))
+    line = line.order_by(t.c.created_at, t.c.id)
+    heads: dict[str, Key] = {}
+    line = line.where(*_is_mine(t, service), t.c.relay_error.like(f"{WAITS_FOR}{RATE}:%"))
+    for job_id, consumer, reason in session.execute(line):
+        heads.setdefault(reason.removeprefix(WAITS_FOR), Key(job_id, consumer))
+    allowances = find_allowances(heads, limits)
+    keeps_start = ~func.coalesce(t.c.relay_error, "").like(f"{WAITS_FOR}{SLOT}:%")
+    for name, state in store.get(LimitKeys).lock_states(session, service, allowances).items():
+        head = heads[f"{RATE}:{name}"]
+        wait = state.meter.get_wait((allowances[name] or Allowance()).overridden_by(state.override))
+        for_other = keys.join(t, (t.c.id == keys.c.reserved_for) & (t.c.job_id != head.job_id) & keeps_start)
+        reserved = select(func.extract("epoch", keys.c.reserved_until - func.now())).select_from(for_other)
+        seconds_left = session.scalar(reserved.where(keys.c.service == service, keys.c.name == name))
+        starts.append((head, max(wait, float(seconds_left or 0))))
+    return min(starts, key=lambda start: start[1], default=None)

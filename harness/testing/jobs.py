@@ -1,13 +1,11 @@
 """Run jobs inside a test's transaction."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import Any, Self, cast
 from unittest.mock import patch
 
 from celery import Celery
@@ -24,34 +22,36 @@ from harness.core.errors import UsageError
 from harness.core.job_ids import JobId, normalize_id
 from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
-from harness.delivery.types import CURRENT_DELIVERY
+from harness.delivery import leases
+from harness.delivery.context import MustWait
+from harness.delivery.types import CURRENT_DELIVERY, JobSpec
 from harness.dev.environment import get_harness, has_database
+from harness.features.limits.step import LimitsStep
 from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
+from harness.features.unique.step import UniqueStep
 from harness.jobs.coroutines import as_current
-from harness.outcomes.outcome import Deferred, Outcome
+from harness.jobs.task import JobTask
+from harness.outcomes.outcome import Deferred, Duplicate, Outcome, Stale
 from harness.outcomes.status import Progress
 from harness.runtime import is_job
 from harness.schema.tables import outbox_service, tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import Key
 from harness.store.inbox import Inbox, InboxRow, load_message
-from harness.testing import limits
 from harness.testing.application import django_connection, joined_sessions
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
 from harness.testing.async_sessions import AsyncSessions
 from harness.testing.clock import Clock
 from harness.testing.diversion import Diversion
+from harness.testing.patching import attribute
 from harness.testing.progress import RecordingStatuses
-from harness.testing.sent import WORKER, Sent, attribute, captured, decode_sent
+from harness.testing.sent import WORKER, Sent, captured, decode_sent
 from harness.testing.transaction import SavepointDatabase
 from harness.worker.pool.child import CurrentDelivery
 lazy from harness.maintenance.replay import replay
 lazy from harness.maintenance.sweep import ask_gate, gate_arguments, gate_context, gate_session
 lazy from harness.testing.relayed import dispatched
-
-if TYPE_CHECKING:
-    from harness.jobs.task import JobTask
 
 _ENDED = (
     "The test's transaction has ended: the code under test committed or rolled it back, or the "
@@ -180,8 +180,18 @@ class Jobs(Assertions):
         received = sent.received
         spec = self.app.tasks[sent.task].spec
         context = self.harness.build_context(build_delivery(received, spec.service, spec.consumer), spec)
-        with limits.occupy(context, spec.signature.validate(*decode_arguments(self.app, received.message))):
+        arguments = spec.signature.validate(*decode_arguments(self.app, received.message))
+        steps = [step for step in spec.steps if isinstance(step, UniqueStep | LimitsStep)]
+        if not steps:
+            raise UsageError(f"{spec.task} has neither unique= nor limits=, so a run of it holds nothing.")
+        with context.begin("acquire") as session:
+            for step in steps:
+                if isinstance(wait := step.acquire(context, arguments, session), MustWait):
+                    raise UsageError(f"{spec.task} cannot be running: it would have to wait for {wait.name}.")
+        try:
             yield
+        finally:
+            leases.release(context)
 
     def _capture(self, job: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: dict[str, Any]) -> Sent:
         """Return the message that sending the job would publish."""
@@ -238,7 +248,7 @@ class Jobs(Assertions):
             received, waited = step
             left -= waited
             delivered = self._deliver(received)
-            if limits.is_attempt(self.app.tasks[delivered.task].spec, delivered.outcome):
+            if _is_attempt(self.app.tasks[delivered.task].spec, delivered.outcome):
                 ran.append(delivered)
             if len(ran) >= MAX_RUNS:
                 raise AssertionError(f"Jobs are still pending after {MAX_RUNS} runs. Latest runs: {ran[-3:]}")
@@ -396,18 +406,15 @@ class Jobs(Assertions):
         self._async.flush()
         try:
             with self.database.begin() as session:
-                self._check_same_transaction(DirectSql.of(session).first_row("SELECT now()", {})[0])
+                began = DirectSql.of(session).first_row("SELECT now()", {})[0]
+                self._began = self._began or began
+                if began != self._began:
+                    raise UsageError(_ENDED)
                 for row_id in self._diversion.list_rolled_back(session):
                     self._enqueued.pop(row_id, None)
                 yield session
         except DatabaseUnavailable as error:
             raise UsageError(f"{_ENDED} ({error})") from None
-
-    def _check_same_transaction(self, began: Any) -> None:
-        """Raise UsageError if the test's transaction was committed or rolled back."""
-        self._began = self._began or began
-        if began != self._began:
-            raise UsageError(_ENDED)
 
 
 @cache
@@ -422,9 +429,12 @@ def _run_as_worker(task: Any, received: BrokerMessage, args: Any, kwargs: Any, c
     request = dict(received.message.headers)
     request |= {"hostname": WORKER, "is_eager": False, "called_directly": False}
     request["delivery_info"] = {"routing_key": received.message.queue}
-    token = CURRENT_DELIVERY.set(current)
-    try:
-        with as_current(task, Context(request, args=args, kwargs=kwargs)):
-            current.decide(list(args), dict(kwargs))
-    finally:
-        CURRENT_DELIVERY.reset(token)
+    with CURRENT_DELIVERY.set(current), as_current(task, Context(request, args=args, kwargs=kwargs)):
+        current.decide(list(args), dict(kwargs))
+
+
+def _is_attempt(spec: JobSpec, outcome: Outcome) -> bool:
+    """Return False for a delivery that only made a job wait for its key or limit, or found that it was merged."""
+    if isinstance(outcome, Deferred):
+        return bool(outcome.attempt) or not (spec.unique or spec.limits)
+    return spec.unique is None or not isinstance(outcome, Stale | Duplicate)

@@ -1,8 +1,11 @@
-"""Wrap a method of a library, in a worker that a test has started."""
+"""Replace an attribute for one test, or wrap a method in a worker that a test has started."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any
+
+_MISSING = object()
 
 
 def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
@@ -14,3 +17,17 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
         return around(original, *args, **kwargs)
 
     setattr(owner, name, wrapper)
+
+
+@contextmanager
+def attribute(owner: Any, name: str, value: Any) -> Iterator[None]:
+    """Set an instance attribute for the duration of the block."""
+    before = owner.__dict__.get(name, _MISSING)
+    owner.__dict__[name] = value
+    try:
+        yield
+    finally:
+        if before is _MISSING:
+            del owner.__dict__[name]
+        else:
+            owner.__dict__[name] = before

@@ -6,7 +6,6 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -30,12 +29,14 @@ from harness.store.inbox import InboxRow
 from harness.testing import failpoints
 from harness.testing.assertions import Assertions, Error, JobRows, job_rows
 from harness.testing.failpoints import FailPoint, Fault
+from harness.testing.patching import wrap
 from harness.testing.rehearsal.report import Rehearsal
 from harness.testing.sent import Sent
 from harness.worker.spawning.inheritance import BEFORE_IMPORT
-lazy from harness.testing.rehearsal.install import install
-lazy from harness.testing.rehearsal.rehearse import Rehearser, Script
-lazy from harness.testing.rehearsal.sending import reject_test_transaction
+lazy from harness.delivery import retry_decision
+lazy from harness.testing.rehearsal.handlers import Handlers
+lazy from harness.testing.rehearsal.messages import Messages
+lazy from harness.testing.rehearsal.rehearse import Rehearser, Script, reject_test_transaction
 lazy from harness.testing.rehearsal.stage import open_stage
 
 Until = Literal["ended", "done", "dead", "deferred"]
@@ -414,9 +415,11 @@ def _prepare_process(config: dict[str, Any]) -> None:
     longest_wait = config["longest_wait"]
     if config["rehearsal"]:
         longest_wait = _LONGEST_WAIT if longest_wait is None else longest_wait
-        install(Path(config["rehearsal"]), longest_wait)
+        # In this order, so that Celery's consumer has imported `build_tracer` before that is wrapped.
+        Messages(Path(config["rehearsal"])).install()
+        Handlers(Path(config["rehearsal"]), longest_wait).install()
     if longest_wait is not None:
-        _shorten_waits(longest_wait)
+        wrap(retry_decision, "decide", partial(_decide_soon, longest_wait))
     if config["django_databases"]:
         from django.conf import settings
 
@@ -424,14 +427,8 @@ def _prepare_process(config: dict[str, Any]) -> None:
             settings.DATABASES[alias]["NAME"] = name
 
 
-def _shorten_waits(longest: float) -> None:
-    verdict: Any = import_module("harness.delivery.retry_decision")
-    decide = verdict.decide
-
-    def decide_soon(*args: Any, **kwargs: Any) -> Any:
-        decision = decide(*args, **kwargs)
-        if isinstance(decision, Retry):
-            return Retry(min(decision.delay, longest), decision.spends_attempt)
-        return decision
-
-    verdict.decide = decide_soon
+def _decide_soon(longest: float, decide: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    decision = decide(*args, **kwargs)
+    if isinstance(decision, Retry):
+        return Retry(min(decision.delay, longest), decision.spends_attempt)
+    return decision

@@ -12,7 +12,7 @@ In the worker, which `Worker.rehearse` restarts for the purpose:
 - `statements` tells it of Django's and SQLAlchemy's statements and commits, and `places` where they come from.
 - `messages` reports each message that is sent, received and settled.
 
-The two sides share only a folder: `journal` has the worker's events, and `plans` the test's instructions.
+The two sides share only a folder: `journal` has the worker's events, and `steps` the test's instructions.
 
 Only the value that the test observes decides whether a fault has done harm. The stack names the places in the report.
 """

@@ -14,7 +14,7 @@ from harness.schema.tables import outbox_service, tables_of
 from harness.store.inbox import loads
 from harness.testing.rehearsal.journal import (
     Fetched,
-    JobEvent,
+    MessageEvent,
     Published,
     Ready,
     Requeued,
@@ -30,18 +30,18 @@ from harness.worker.reporting.runs import RunOutcome
 class History:
     """The events of one ID."""
 
-    events: list[JobEvent] = field(default_factory=list)
+    events: list[MessageEvent] = field(default_factory=list)
     #: The monotonic time since which all of its runs have raised `NotReady`.
     not_ready_since: float | None = None
     _by_kind: dict[type, list[Any]] = field(default_factory=lambda: defaultdict(list))
 
-    def select[E: JobEvent](self, kind: type[E]) -> list[E]:
+    def select[E: MessageEvent](self, kind: type[E]) -> list[E]:
         return self._by_kind[kind]
 
-    def count(self, kind: type[JobEvent]) -> int:
+    def count(self, kind: type[MessageEvent]) -> int:
         return len(self.select(kind))
 
-    def add(self, event: JobEvent) -> None:
+    def add(self, event: MessageEvent) -> None:
         self.events.append(event)
         self._by_kind[type(event)].append(event)
         if isinstance(event, RunEnded):

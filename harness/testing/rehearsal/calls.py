@@ -2,8 +2,6 @@
 
 import os
 import re
-import signal
-import socket
 import threading
 import time
 from collections import Counter
@@ -13,13 +11,13 @@ from functools import cache
 from typing import Any, NoReturn, Protocol
 
 from harness.core.errors import Permanent
-from harness.db.dbapi.drivers import get_descriptor, unwrap
+from harness.db.dbapi.drivers import TxStatus, get_descriptor, get_status, unwrap
 from harness.runtime import Runtime
 from harness.schema.tables import tables_of
+from harness.testing.failpoints import break_socket, die
 from harness.testing.rehearsal.journal import Aborted, CallbackAdded, Called, CallEnded, Fired, Reached, WorkerJournal
 from harness.testing.rehearsal.places import find_lines
-from harness.testing.rehearsal.plans import FaultPlan, Flag
-from harness.testing.rehearsal.steps import FaultKind, HandlerStep, SourceLine, StepPlace, StepPosition
+from harness.testing.rehearsal.steps import FaultKind, FaultPlan, Flag, HandlerStep, SourceLine, StepPlace, StepPosition
 from harness.transaction.misuse.bookkeeping import find_target, is_bookkeeping
 from harness.transaction.transaction import CURRENT
 
@@ -49,9 +47,6 @@ class PendingStatement(Protocol):
 
     def get_tag(self) -> str:
         """Return the command tag with which PostgreSQL has answered it, such as `UPDATE 1`."""
-
-    def has_ended_transaction(self) -> bool:
-        """Return whether it has left the connection outside a transaction."""
 
 
 class RehearsedCall:
@@ -106,7 +101,7 @@ class RehearsedCall:
             self._journal.add(CallEnded(self.job_id, os.getpid(), has_returned and self._has_injected_error))
         self._hold_if_due(None)
         if self._is_due(FaultKind.kill_after_handler, None):
-            _die()
+            die()
         return result
 
     def send(self, statement: PendingStatement) -> Any:
@@ -123,7 +118,7 @@ class RehearsedCall:
             raise
         if (verb := statement.get_tag().partition(" ")[0]) not in _SAVEPOINT_TAGS:
             writes = verb not in _READING_TAGS
-            commits = (writes or verb == "COMMIT") and statement.has_ended_transaction()
+            commits = (writes or verb == "COMMIT") and get_status(statement.raw) == TxStatus.IDLE
             is_internal = writes and self._is_internal(statement.sql)
             self._leave(HandlerStep(position, writes, commits, is_internal=is_internal))
         return result
@@ -159,13 +154,13 @@ class RehearsedCall:
             position = StepPosition(place, self._passes[place])
         self._hold_if_due(position)
         if self._is_due(FaultKind.kill_before_commit, position) or self._is_due(FaultKind.kill_in_handler, position):
-            _die()
+            die()
         return position
 
     def _leave(self, step: HandlerStep) -> None:
         self._record(step)
         if self._is_due(FaultKind.kill_after_commit, step.position):
-            _die()
+            die()
 
     def _record(self, step: HandlerStep) -> None:
         if self._fault is None or step.writes or step.commits:  # a remedy needs no reads
@@ -202,8 +197,7 @@ class RehearsedCall:
         """Shut down the connection's socket, so that the driver raises what it would raise in an outage."""
         if self._is_due(FaultKind.lost_connection, position):
             self._note_error()
-            with socket.socket(fileno=os.dup(get_descriptor(raw))) as duplicate:
-                duplicate.shutdown(socket.SHUT_RDWR)
+            break_socket(get_descriptor(raw))
 
 
 @cache
@@ -211,9 +205,3 @@ def _match_tables(schema: str) -> re.Pattern[str]:
     """Return a pattern for the qualified name of any of the harness's tables."""
     names = "|".join(table.name for table in tables_of(schema).inbox.metadata.tables.values())
     return re.compile(rf'(?<!\w){re.escape(schema)}"?\."?({names})\b')
-
-
-def _die() -> NoReturn:
-    os.kill(os.getpid(), signal.SIGKILL)
-    while True:  # until the signal has arrived
-        time.sleep(1)

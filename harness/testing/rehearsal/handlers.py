@@ -16,8 +16,8 @@ from harness.testing.patching import wrap
 from harness.testing.rehearsal.calls import RehearsedCall
 from harness.testing.rehearsal.journal import WorkerJournal
 from harness.testing.rehearsal.places import find_definition, find_lines, follow_handovers
-from harness.testing.rehearsal.plans import FaultPlan
-from harness.testing.rehearsal.statements import watch_statements
+from harness.testing.rehearsal.statements import note_own_engines, watch_statements
+from harness.testing.rehearsal.steps import FaultPlan
 from harness.transaction.guesses import Snapshot
 from harness.transaction.transaction import JobTransaction
 
@@ -37,6 +37,8 @@ class Handlers:
         self._after_checkpoint: Callable[[], None] = lambda: None
 
     def install(self) -> None:
+        """Install the wrappers in a process that has yet to import the app, and whose fail points are enabled."""
+        note_own_engines()
         wrap(Invocation, "call", self._call_job)
         wrap(JobTransaction, "commit", self._commit_job)
         wrap(trace, "build_tracer", self._build_tracer)

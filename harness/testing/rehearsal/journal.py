@@ -34,104 +34,87 @@ class Resized:
 
 
 @dataclass(frozen=True, slots=True)
-class Published:
-    """A message has gone to the broker. `due` is the Unix timestamp of its ETA."""
+class MessageEvent:
+    """An event of the job or task with this ID."""
 
     id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Published(MessageEvent):
+    """A message has gone to the broker. `due` is the Unix timestamp of its ETA."""
+
     task: str
     queue: str
     due: float | None
 
 
 @dataclass(frozen=True, slots=True)
-class Fetched:
+class Fetched(MessageEvent):
     """The worker has taken a message from the broker."""
 
-    id: str
     task: str
     due: float | None
 
 
-@dataclass(frozen=True, slots=True)
-class Requeued:
+class Requeued(MessageEvent):
     """The worker has returned a message to the broker."""
 
-    id: str
 
-
-@dataclass(frozen=True, slots=True)
-class Started:
+class Started(MessageEvent):
     """A pool process has accepted a message. One that is settled at once may not be reported."""
 
-    id: str
-
 
 @dataclass(frozen=True, slots=True)
-class RunEnded:
+class RunEnded(MessageEvent):
     """A run has ended. `error` is the class and message of its exception."""
 
-    id: str
     outcome: RunOutcome
     error: str
 
 
-@dataclass(frozen=True, slots=True)
-class Settled:
+class Settled(MessageEvent):
     """The worker has finished with a message, and has stored its dead letter if it left one."""
 
-    id: str
-
 
 @dataclass(frozen=True, slots=True)
-class Called:
+class Called(MessageEvent):
     """The process `pid` has called the handler under test."""
 
-    id: str
     pid: int
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class Reached(MessageEvent):
     """The handler has passed a step."""
 
-    id: str
     step: HandlerStep
 
 
-@dataclass(frozen=True, slots=True)
-class Fired:
+class Fired(MessageEvent):
     """The planned fault has struck."""
 
-    id: str
 
-
-@dataclass(frozen=True, slots=True)
-class Aborted:
+class Aborted(MessageEvent):
     """An injected error is about to abort the handler's transaction, or its savepoint."""
 
-    id: str
-
 
 @dataclass(frozen=True, slots=True)
-class CallbackAdded:
+class CallbackAdded(MessageEvent):
     """The callback at `line` is to run after a commit."""
 
-    id: str
     line: SourceLine
 
 
 @dataclass(frozen=True, slots=True)
-class CallEnded:
+class CallEnded(MessageEvent):
     """A call of the handler has ended. `caught_error` means that it returned normally after an injected error."""
 
-    id: str
     pid: int
     caught_error: bool
 
 
-HandlerEvent = Called | Reached | Fired | Aborted | CallbackAdded | CallEnded
-JobEvent = Published | Fetched | Requeued | Started | RunEnded | Settled | HandlerEvent
-Event = Ready | Resized | JobEvent
+Event = Ready | Resized | MessageEvent
 
 
 class WorkerJournal:

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from celery.concurrency.prefork import TaskPool
 from celery.worker import state
-from kombu import Message, Queue
+from kombu import Message, Producer, Queue
 
 from harness.brokers.capture import task_name
 from harness.brokers.postgresql import is_postgresql
@@ -30,8 +30,7 @@ from harness.testing.rehearsal.journal import (
     Started,
     WorkerJournal,
 )
-from harness.testing.rehearsal.plans import SPARE_PROCESS
-from harness.testing.rehearsal.steps import TaskForm
+from harness.testing.rehearsal.steps import SPARE_PROCESS, TaskForm
 from harness.worker.consumer import Consumer
 from harness.worker.extensions import get_extensions
 from harness.worker.reporting.runs import FinishedRun, RunListener
@@ -86,6 +85,7 @@ class Messages:
         self._has_spare = False
 
     def install(self) -> None:
+        wrap(Producer, "publish", partial(publish, self._journal))
         wrap(Consumer, "create_task_handler", self._create_handler)
         wrap(Message, "reject", self._reject)
 

@@ -56,11 +56,8 @@ def follow_handovers(get_package: Callable[[], str]) -> None:
 async def _hand_over(
     get_package: Callable[[], str], call: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
 ) -> Any:
-    token = _AWAITING.set(find_lines(get_package()))
-    try:
+    with _AWAITING.set(find_lines(get_package())):
         return await call(*args, **kwargs)
-    finally:
-        _AWAITING.reset(token)
 
 
 def _walk() -> Iterator[FrameType]:

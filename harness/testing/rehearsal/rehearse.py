@@ -1,6 +1,7 @@
 """Rehearse a job: establish its result in two undisturbed runs, and then try to change it with each fault."""
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -12,13 +13,13 @@ from celery.canvas import Signature
 
 from harness.core.lists import read_strings
 from harness.core.text import pluralize
+from harness.runtime import Runtime, has_harness
 from harness.testing.rehearsal import remedies
 from harness.testing.rehearsal.backlog import Unfinished
 from harness.testing.rehearsal.faults import Faults
 from harness.testing.rehearsal.journal import Called
 from harness.testing.rehearsal.report import Rehearsal, RehearsalError, RehearsalFailed, Trial, Verdict, format_value
 from harness.testing.rehearsal.runs import End, Raised, RehearsedRun, call
-from harness.testing.rehearsal.sending import check_signature
 from harness.testing.rehearsal.stage import Stage
 from harness.testing.rehearsal.steps import FaultKind, PlannedFault, TaskForm
 
@@ -113,7 +114,7 @@ class Rehearser:
     def _prepare(self, fault: PlannedFault | None) -> RehearsedRun:
         stage = self._stage
         signature = call(self._script.prepare)
-        check_signature(signature)
+        _check_signature(signature)
         self._check_task(signature.task)
         if not stage.wait(stage.is_quiet):
             tasks = ", ".join(sorted({each.task for each in stage.list_unfinished() if not each.excuse}))
@@ -262,6 +263,32 @@ class Rehearser:
         """Return the work that still waits after this run, but not after an undisturbed one."""
         usual = {each.task for each in self._expected.postponed}
         return [each for each in run.postponed if each.task not in usual]
+
+
+def _check_signature(signature: Any) -> None:
+    """Raise RehearsalError unless the result of `prepare` can be sent to a worker."""
+    if not isinstance(signature, Signature):
+        raise RehearsalError(
+            f"prepare() must return a signature, such as charge.s(customer_id, 500), got {format_value(signature)}. "
+            "It must not send the job."
+        )
+    if signature.subtask_type:
+        raise RehearsalError(f"prepare() returned a {signature.subtask_type}. Rehearse each of its tasks on its own.")
+    if signature.app.conf.task_always_eager:
+        raise RehearsalError("With task_always_eager, the job would not reach the worker. Turn it off for this test.")
+    if has_harness(signature.app) and Runtime.of(signature.app).database.test_connection is not None:
+        raise RehearsalError("Jobs() intercepts the job before it reaches the worker. Rehearse outside that block.")
+
+
+def reject_test_transaction() -> None:
+    """Raise RehearsalError inside Django's `TestCase`, or any other `atomic()` block."""
+    if (db := sys.modules.get("django.db")) is None or not sys.modules["django.conf"].settings.configured:
+        return
+    if any(connection.in_atomic_block for connection in db.connections.all(initialized_only=True)):
+        raise RehearsalError(
+            "This test runs inside a transaction, as Django's TestCase does, so the worker cannot see its data. Use "
+            "TransactionTestCase, or @pytest.mark.django_db(transaction=True) without the fixture db."
+        )
 
 
 def show_progress(text: str) -> None:

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import dropwhile
 
-from harness.testing.rehearsal.journal import Aborted, CallbackAdded, Called, CallEnded, Fired, JobEvent, Reached
+from harness.testing.rehearsal.journal import Aborted, CallbackAdded, Called, CallEnded, Fired, MessageEvent, Reached
 from harness.testing.rehearsal.runs import End, RehearsedRun
 from harness.testing.rehearsal.steps import FaultKind, HandlerStep, StepPlace, TaskForm
 
@@ -87,7 +87,7 @@ def suggest(kind: FaultKind, run: RehearsedRun, undisturbed: RehearsedRun) -> st
     return _AFTER_COMMIT.format(work=_describe_callbacks(history.events) or "the work that follows its commit")
 
 
-def _explain_rerun(run: RehearsedRun, reruns: Sequence[JobEvent], undisturbed: RehearsedRun) -> str:
+def _explain_rerun(run: RehearsedRun, reruns: Sequence[MessageEvent], undisturbed: RehearsedRun) -> str:
     """Compare the writes and sends of a job that ran more than once with those of an undisturbed run."""
     has_checkpoints = run.form is TaskForm.one_transaction
     usual = Counter(
@@ -109,15 +109,15 @@ def _explain_rerun(run: RehearsedRun, reruns: Sequence[JobEvent], undisturbed: R
     return (_SKIPPED_AFTER_CHECKPOINT if has_checkpoints else _SKIPPED_AFTER_COMMIT).format(write=skipped[0])
 
 
-def _list_steps(events: Iterable[JobEvent]) -> list[HandlerStep]:
+def _list_steps(events: Iterable[MessageEvent]) -> list[HandlerStep]:
     return [event.step for event in events if isinstance(event, Reached)]
 
 
-def _has_committed(events: Iterable[JobEvent]) -> bool:
+def _has_committed(events: Iterable[MessageEvent]) -> bool:
     return any(step.commits for step in _list_steps(events))
 
 
-def _list_committed(events: Iterable[JobEvent]) -> list[HandlerStep]:
+def _list_committed(events: Iterable[MessageEvent]) -> list[HandlerStep]:
     """Return the writes that a commit has followed in the same call, without an injected error between them."""
     committed: list[HandlerStep] = []
     pending: list[HandlerStep] = []
@@ -133,7 +133,7 @@ def _list_committed(events: Iterable[JobEvent]) -> list[HandlerStep]:
     return committed
 
 
-def _describe_callbacks(events: Iterable[JobEvent]) -> str:
+def _describe_callbacks(events: Iterable[MessageEvent]) -> str:
     lines = dict.fromkeys(str(event.line) for event in events if isinstance(event, CallbackAdded))
     return f"the callback at {' or '.join(lines)}" if lines else ""
 

@@ -20,6 +20,7 @@ from sqlalchemy import text
 from harness.arguments.message import job_key
 from harness.core.errors import Refused
 from harness.core.ids import uuid7
+from harness.core.job_ids import normalize_id
 from harness.failures.failure import Reason
 from harness.failures.reasons import AFTER_COMMIT
 from harness.maintenance.replay import discard, replay
@@ -28,11 +29,9 @@ from harness.store.dead_letters import DeadLetter
 from harness.testing.assertions import JobRows, job_rows
 from harness.testing.rehearsal.backlog import Unfinished
 from harness.testing.rehearsal.journal import Called, CallEnded, Fetched, Fired, Reached, RunEnded, Settled, Started
-from harness.testing.rehearsal.plans import FaultPlan, Flag
 from harness.testing.rehearsal.report import RehearsalError, format_text
-from harness.testing.rehearsal.sending import choose_id
 from harness.testing.rehearsal.stage import PATIENCE, Stage
-from harness.testing.rehearsal.steps import FaultKind, HandlerStep, PlannedFault, TaskForm
+from harness.testing.rehearsal.steps import FaultKind, FaultPlan, Flag, HandlerStep, PlannedFault, TaskForm
 from harness.worker.reporting.runs import RunOutcome
 
 #: A lasting error ends after this many calls of the handler, if the job is still retrying.
@@ -108,7 +107,7 @@ class RehearsedRun:
         self.task: str = signature.task
         self.has_arguments = bool(signature.args or signature.kwargs)
         self.form = stage.backlog.worker.forms[self.task]
-        self.job_id = choose_id(signature)
+        self.job_id = str(normalize_id(signature.id) or uuid7())  # the application may have stored its own ID
         self._key = job_key(self.job_id, b"")
         self._plan = FaultPlan(stage.folder, self.task, self.job_id)
         if self._plan.exists() or stage.backlog.is_ignored(self._key):

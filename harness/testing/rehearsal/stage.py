@@ -1,11 +1,15 @@
-"""The test's view of a rehearsing worker."""
+"""The test's view of a rehearsing worker, and the messages that it sends to that worker."""
 
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
+from kombu import Producer
 from sqlalchemy import func, select, update
 
 from harness.db.database import Database
@@ -15,12 +19,46 @@ from harness.store.inbox import loads
 from harness.store.store import Store
 from harness.testing.rehearsal.backlog import Unfinished, WorkerBacklog
 from harness.testing.rehearsal.journal import Fetched, Settled, WorkerJournal
-from harness.testing.rehearsal.plans import SPARE_PROCESS
+from harness.testing.rehearsal.messages import describe_publication, publish
 from harness.testing.rehearsal.report import RehearsalError
-from harness.testing.rehearsal.sending import SignatureSender
+from harness.testing.rehearsal.steps import SPARE_PROCESS
 
 #: Seconds for which a job may keep raising `NotReady`, and for which a dead job's followers may wait for it.
 PATIENCE = 3.0
+
+
+class SignatureSender:
+    """Reports the test's messages to the journal, because `prepare` may send jobs too."""
+
+    def __init__(self, journal: WorkerJournal) -> None:
+        self._journal = journal
+        #: The arguments of `Producer.publish` for each ID that the last `send` has published.
+        self._published: dict[str, tuple[Any, dict[str, Any]]] = {}
+
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        send = partial(publish, self._journal, Producer.publish)
+
+        def record(producer: Producer, body: Any, *args: Any, **options: Any) -> Any:
+            if (event := describe_publication(body, options)) is not None:
+                self._published[event.id] = body, options
+            return send(producer, body, *args, **options)
+
+        with mock.patch.object(Producer, "publish", record):
+            yield
+
+    def send(self, signature: Any, job_id: str) -> None:
+        self._published.clear()
+        signature.apply_async(task_id=job_id, countdown=None, eta=None)
+
+    def send_again(self, signature: Any, job_id: str) -> None:
+        """Publish the same message, as a broker's redelivery would: a sender's own deduplication does not see that."""
+        if job_id not in self._published:  # it was written to the inbox
+            self.send(signature, job_id)
+            return
+        body, options = self._published[job_id]
+        with signature.app.producer_or_acquire() as producer:
+            producer.publish(body, **options)
 
 
 @dataclass(frozen=True)

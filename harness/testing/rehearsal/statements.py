@@ -21,7 +21,7 @@ from sqlalchemy.sql.expression import ReleaseSavepointClause, RollbackToSavepoin
 from harness.db.database import Database
 from harness.db.dbapi.batching import open_cursor
 from harness.db.dbapi.cursors import CursorOwner
-from harness.db.dbapi.drivers import TxStatus, get_status, is_asyncpg
+from harness.db.dbapi.drivers import is_asyncpg
 from harness.testing.patching import wrap
 from harness.testing.rehearsal.calls import RehearsedCall
 
@@ -54,12 +54,8 @@ def note_own_engines() -> None:
 
 @contextmanager
 def _begin(begin: Callable[..., Any], database: Database, name: str = "", *args: Any, **options: Any) -> Iterator[Any]:
-    token = _UNNAMED.set(not name)
-    try:
-        with begin(database, name, *args, **options) as session:
-            yield session
-    finally:
-        _UNNAMED.reset(token)
+    with _UNNAMED.set(not name), begin(database, name, *args, **options) as session:
+        yield session
 
 
 def watch_statements() -> None:
@@ -116,16 +112,10 @@ class _SqlalchemyStatement:
             return _ASYNCPG_TAG.get()
         return getattr(self.cursor, "_cursor", self.cursor).statusmessage or ""  # an asyncio adapter has `_cursor`
 
-    def has_ended_transaction(self) -> bool:
-        return get_status(self.raw) == TxStatus.IDLE
-
 
 def _initialize(initialize: Callable[..., None], /, *args: Any) -> None:
-    token = _INITIALIZING.set(True)
-    try:
+    with _INITIALIZING.set(True):
         initialize(*args)
-    finally:
-        _INITIALIZING.reset(token)
 
 
 def _execute(
@@ -206,9 +196,6 @@ class _DjangoStatement:
 
     def get_tag(self) -> str:
         return _MANY if self.is_many else self.wrapper.cursor.statusmessage or ""
-
-    def has_ended_transaction(self) -> bool:
-        return get_status(self.raw) == TxStatus.IDLE
 
 
 def _execute_django(is_many: bool, execute: Callable[..., Any], wrapper: Any, /, *args: Any) -> Any:

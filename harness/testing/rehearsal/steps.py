@@ -1,9 +1,14 @@
-"""The statements and commits of a handler, and the faults that a rehearsal can inject at them."""
+"""The statements and commits of a handler, the faults at them, and the files in which a test plans those."""
 
+import hashlib
+import pickle
 from dataclasses import dataclass
 from enum import StrEnum
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import NamedTuple
+
+#: While this file exists, the pool has at least two processes.
+SPARE_PROCESS = "spare-process"
 
 
 class TaskForm(StrEnum):
@@ -91,3 +96,42 @@ class PlannedFault:
     kind: FaultKind
     name: str
     position: StepPosition | None = None
+
+
+class Flag(StrEnum):
+    """A fact about a run that one process sets and another reads."""
+
+    #: The fault has struck.
+    fired = "fired"
+    #: The lasting error is over, or the run that waits for another may continue.
+    released = "released"
+    #: The test has given up on the job, which must now fail for good.
+    abandoned = "abandoned"
+
+
+class FaultPlan:
+    """The fault, if any, for the task `task` with the ID `job_id`."""
+
+    def __init__(self, folder: Path, task: str, job_id: str) -> None:
+        self._path = folder / hashlib.sha256(ascii((task, job_id)).encode()).hexdigest()[:32]
+
+    def exists(self) -> bool:
+        return self._path.exists()
+
+    def write(self, fault: PlannedFault | None) -> None:
+        self._path.write_bytes(pickle.dumps(fault))
+
+    def read(self) -> PlannedFault | None:
+        fault: PlannedFault | None = pickle.loads(self._path.read_bytes())
+        return fault
+
+    def has(self, flag: Flag) -> bool:
+        return self._path.with_suffix(f".{flag}").exists()
+
+    def set(self, flag: Flag) -> bool:
+        """Set a flag. Return False if any process has done so before."""
+        try:
+            self._path.with_suffix(f".{flag}").touch(exist_ok=False)
+        except FileExistsError:
+            return False
+        return True
