@@ -313,8 +313,9 @@ class Runtime:
         self.__dict__.pop("shared", None)
         if "adapters" in self.__dict__:
             self.__dict__.pop("adapters").dispose()
-        if "database" in self.__dict__:
-            self.__dict__.pop("database").dispose()
+        database = self.__dict__.pop("database", None)
+        if database is not None:
+            database.dispose()
 
 
 _by_app: WeakKeyDictionary[Celery, Runtime] = WeakKeyDictionary()
