@@ -4,7 +4,7 @@ import _thread
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -86,11 +86,8 @@ class GroupBatch:
         if not may_wait or policy != self._retry_policy or self._is_full:
             self.flush()
         self._retry_policy = policy
-        token = ACCEPTING.set(self if may_wait else None)
-        try:
+        with ACCEPTING.set(self if may_wait else None):
             yield
-        finally:
-            ACCEPTING.reset(token)
 
     def flush(self) -> None:
         """Store the messages, with the retries and the exceptions that kombu would have applied to each.
@@ -131,9 +128,5 @@ def batch(producer: Producer) -> Iterator[None]:
     if (outer := GROUP_BATCH.get()) is not None and outer.producer is producer:
         yield
         return
-    token = GROUP_BATCH.set(opened := GroupBatch(producer))
-    try:
+    with closing(GroupBatch(producer)) as opened, GROUP_BATCH.set(opened):
         yield
-    finally:
-        GROUP_BATCH.reset(token)
-        opened.close()

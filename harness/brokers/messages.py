@@ -344,7 +344,7 @@ def unpacked_body(message: Message) -> bytes:
     """Return the decompressed body, or the raw one if that fails."""
     try:
         return unpack(message.body, message.headers["compression"], max(LARGEST, limits.max_decoded_bytes))
-    except Exception:
+    except Exception:  # it is not compressed, or its decoder's own error
         return message.body
 
 

@@ -1,7 +1,6 @@
 """Propagate a job's correlation ID to everything it sends, directly or through a canvas."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any
 
@@ -15,14 +14,9 @@ IN_HANDLER: ContextVar[str | None] = ContextVar("harness_correlation", default=N
 _AFTER_COMMIT: ContextVar[str | None] = ContextVar("harness_correlation_behind", default=None)
 
 
-@contextmanager
-def correlated(correlation_id: str | None) -> Iterator[None]:
-    """Add `correlation_id` to every message published in this block."""
-    token = _AFTER_COMMIT.set(correlation_id)
-    try:
-        yield
-    finally:
-        _AFTER_COMMIT.reset(token)
+def correlated(correlation_id: str | None) -> AbstractContextManager[object]:
+    """Add `correlation_id` to every message published in a `with` block."""
+    return _AFTER_COMMIT.set(correlation_id)
 
 
 def add_header(headers: Any = None, **_: Any) -> None:

@@ -138,7 +138,7 @@ class UnsentRecorder:
             content_type, encoding, data = dumps(body, serializer=serializer)
             if method := options.get("compression"):
                 data, headers["compression"] = compression.compress(data, method)
-        except Exception:
+        except Exception:  # a serializer can raise anything
             return Message(b"", None, None, headers, properties, bounded(queue, 255))
         return Message(as_bytes(data), content_type, encoding, headers, properties, bounded(queue, 255))
 
@@ -152,7 +152,7 @@ class UnsentRecorder:
         try:
             routed = self.harness.app.amqp.router.route({}, headers.get("task"))["queue"]
             return str(getattr(routed, "name", routed))
-        except Exception:
+        except Exception:  # the application's router may need the arguments
             return str(self.harness.app.conf.task_default_queue)
 
     def _record(self, message: Message, view: Mapping[str, Any], error: Exception) -> None:
@@ -253,7 +253,7 @@ def _storable(values: dict[str, Any]) -> dict[str, Any]:
     try:
         inbox.dumps(values)
         return values
-    except Exception:
+    except Exception:  # a value may be of any type
         kept = {key: value for key, value in values.items() if isinstance(value, (str, int, type(None)))}
         return kept | {"harness_raw": bounded(saferepr(values, 10_000), 10_000)}
 
@@ -262,7 +262,7 @@ def _digest(app: Any, message: Message) -> bytes | None:
     """Compute the digest that a worker would compute, or return None if the message cannot be decoded."""
     try:
         return digest(*decode_arguments(app, message))
-    except Exception:
+    except Exception:  # a serializer can raise anything
         return None
 
 

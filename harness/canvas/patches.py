@@ -12,7 +12,7 @@ Nothing is patched until `install` is called, and each patch calls straight thro
 import functools
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
@@ -80,7 +80,7 @@ def _patch(cls: type, name: str, patch: Method) -> None:
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         if _unwrap(_find_app(self) or current_app) not in _apps:
             return original(self, *args, **kwargs)
-        with _enabled(_MARK_IDS):
+        with _MARK_IDS.set(True):
             return patch(original, self, *args, **kwargs)
 
     setattr(cls, name, method)
@@ -99,15 +99,6 @@ def _find_app(subject: Any) -> Any:
 
 def _unwrap(app: Any) -> Any:
     return app._get_current_object() if hasattr(app, "_get_current_object") else app
-
-
-@contextmanager
-def _enabled(flag: ContextVar[bool]) -> Iterator[None]:
-    token = flag.set(True)
-    try:
-        yield
-    finally:
-        flag.reset(token)
 
 
 def _run_chain(run: Method, chain: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -213,7 +204,7 @@ def _send(send: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any:
     for options in list(_options_with_generated_id(signature)):
         if getattr(options.get("task_id"), "sent", False):  # one signature can appear several times
             options.pop("task_id", None)
-    with _enabled(_SENDING):
+    with _SENDING.set(True):
         result = send(signature, *args, **kwargs)
     for options in _options_with_generated_id(signature):
         options["task_id"].sent = True

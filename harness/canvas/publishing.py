@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
+from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
@@ -194,7 +195,7 @@ def is_broker_reachable() -> bool:
         with current_app.connection_for_write() as connection:
             connection.ensure_connection(max_retries=1, timeout=5, reraise_as_library_errors=False)
             return bool(connection.connected)
-    except Exception:
+    except Exception:  # each transport has its own
         return False
 
 
@@ -208,6 +209,7 @@ _RETRY_POLICY = {"max_retries": 2, "interval_start": 0, "interval_step": 0.2, "i
 OnPermanentError = Callable[[Any, dict[str, Any], Exception], None]
 
 
+@dataclass(eq=False)
 class RetryingProducer:
     """A producer that publishes each message through `call_with_retry`, using a real producer from `acquire`.
 
@@ -215,13 +217,12 @@ class RetryingProducer:
     sent.
     """
 
-    def __init__(self, app: Celery, acquire: Any, seconds: float, description: str, give_up: OnPermanentError) -> None:
-        self.app = app
-        self._acquire = acquire
-        self.seconds = seconds
-        self.description = description
-        self._give_up = give_up
-        self.permanent_error: Exception | None = None
+    app: Celery
+    acquire: Any
+    seconds: float
+    description: str
+    give_up: OnPermanentError
+    permanent_error: Exception | None = None
 
     @property
     def connection(self) -> Any:
@@ -245,15 +246,15 @@ class RetryingProducer:
             call_with_retry(lambda: self._publish(body, options), self.seconds, self.description)
         except PERMANENT_ERRORS as error:
             self.permanent_error = error
-            self._give_up(body, options, error)
+            self.give_up(body, options, error)
 
     def _publish(self, body: Any, options: dict[str, Any]) -> None:
-        token = BLOCKED_FOR.set(self.seconds)
-        try:
-            with self._acquire() as producer, producer.connection._reraise_as_library_errors():
-                publish(self.app, producer, body, options)
-        finally:
-            BLOCKED_FOR.reset(token)
+        with (
+            BLOCKED_FOR.set(self.seconds),
+            self.acquire() as producer,
+            producer.connection._reraise_as_library_errors(),
+        ):
+            publish(self.app, producer, body, options)
 
 
 _PRODUCER: ContextVar[RetryingProducer | None] = ContextVar("harness_held_producer", default=None)
@@ -265,11 +266,8 @@ def retrying_producer(
 ) -> Iterator[RetryingProducer]:
     """Retry everything published in this block. `give_up` receives each message that can never be sent."""
     producer = RetryingProducer(app, _install(app), seconds, description, give_up)
-    token = _PRODUCER.set(producer)
-    try:
+    with _PRODUCER.set(producer):
         yield producer
-    finally:
-        _PRODUCER.reset(token)
 
 
 class _Acquire:

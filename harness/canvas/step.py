@@ -208,7 +208,7 @@ def encode_result(result: Any) -> bytes:
         if literals.would_exhaust(result):
             return b""
         return literals.dumps(result).encode("utf-8") + marks.write_trailer(marks.get_marks(result))
-    except Exception:
+    except Exception:  # applications register their own encoders
         return b""
 
 
@@ -232,7 +232,7 @@ def decode_result(kept: object) -> Any:
         return NotKept
     try:
         return marks.mark(literals.loads(bytes(kept)), marks.read_trailer(bytes(kept)))
-    except Exception:
+    except Exception:  # it is empty, settled or of an unknown form
         return NotSerializable
 
 

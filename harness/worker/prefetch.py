@@ -65,7 +65,7 @@ def unfreeze_prefetch(consumer: Any) -> None:
     connection = consumer.connection
     if connection.transport.driver_type != "amqp" or isinstance(consumer.qos, ResubscribingQoS):
         return
-    if getattr(consumer, "qos_global", not connection.qos_semantics_matches_spec) is False:
+    if consumer.qos_global is False:
         consumer.qos.__class__ = ResubscribingQoS  # the event loop already has this object
         consumer.qos.consumer = consumer
         consumer.qos.subscribed = consumer.initial_prefetch_count

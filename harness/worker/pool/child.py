@@ -292,8 +292,7 @@ class CurrentDelivery:
         delay = None
         if delivery.sent_at is not None and delivery.eta is None and not (delivery.relayed or delivery.redelivered):
             delay = max(0.0, time.time() - delivery.sent_at.timestamp())  # the sender's clock may be ahead
-        token = CURRENT_DELIVERY.set(self)
-        try:
+        with CURRENT_DELIVERY.set(self):
             _run_in_celery(self.task, request["id"], args, kwargs, request)
             if self.outcome is None and self.unrecorded is None:
                 # A hook or the result backend raised before the tracer reached the handler.
@@ -307,8 +306,6 @@ class CurrentDelivery:
             if self.outcome is None or self.unrecorded is not None:
                 return Reply("unrecorded", str(self.unrecorded), held=self.held)
             return _reply(self.outcome, self.error, time.monotonic() - started, delay, self.held)
-        finally:
-            CURRENT_DELIVERY.reset(token)
 
     def is_turned_away(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
         """Settle a message that no hook would follow, before a status that `before_start` writes could stand for ever.

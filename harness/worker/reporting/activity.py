@@ -177,9 +177,8 @@ class WorkerActivity:
             "is_drained": getattr(consumer, "is_drained", False),
         }
         tasks = self.held.read(consumer, active, reserved)
-        self._snapshot = _Snapshot(
-            status, tasks | {"running": ListedTasks(len(active), [each for each, _, _ in listed])}
-        )
+        tasks["running"] = ListedTasks(len(active), [each for each, _, _ in listed])
+        self._snapshot = _Snapshot(status, tasks)
 
     def report(self, harness: Runtime, *, is_last: bool = False) -> None:
         """Write the latest snapshot and the new counts if anything has changed or a heartbeat is due.
@@ -275,7 +274,7 @@ def _save_successes(harness: Runtime) -> None:
 
 
 @untraced()
-def keep_reporting(harness: Runtime, stop: threading.Event, refresh: Callable[[], None] = lambda: None) -> None:
+def keep_reporting(harness: Runtime, stop: threading.Event, refresh: Callable[[], None]) -> None:
     """Call `refresh` and report the worker's activity until `stop` is set. Then store what is left."""
     is_stopping = False
     delay = 0.0  # until the first report, nothing shows that the worker reads its queues

@@ -109,7 +109,7 @@ def _error_fields(error: BaseException | None, failure: Failure) -> dict[str, An
 def _error_text(error: BaseException | None, failure: Failure) -> str:
     try:
         return bounded(repr(error) if error is not None else f"{failure.error_type}({failure.message!r})", LONGEST)
-    except Exception:
+    except Exception:  # the error's own `__repr__`
         return failure.error_type
 
 

@@ -86,9 +86,8 @@ class Forwarder:
         with self.harness.database.begin("outbox", longest_call=self._longest_publish) as session:
             rows = self._outbox.lock_due(session, self.harness.settings.relay_batch)
             size = len(rows)
-            began = time.monotonic()
+            began = active_at = time.monotonic()
             served = set[int]()
-            active_at = time.monotonic()
             for row in rows:
                 if (row.share in served or row.queue in failing) and time.monotonic() - began > BATCH_TIMEOUT:
                     self._outbox.progress.rewind()

@@ -56,7 +56,7 @@ def _pickle(value: object) -> bytes | None:
     set_spawning_popen(None)
     try:
         return pickle.dumps(value)
-    except Exception:
+    except Exception:  # a `__reduce__` can raise anything
         return None
     finally:
         set_spawning_popen(spawning)
