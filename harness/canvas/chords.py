@@ -18,7 +18,6 @@ from celery.states import REVOKED, SUCCESS
 
 from harness.arguments.message import Message
 from harness.brokers.messages import CORRELATION
-from harness.canvas import redis_chords
 from harness.canvas.chord_marks import store_marks, with_marks
 from harness.canvas.failed_sends import UnsentRecorder
 from harness.canvas.publishing import PERMANENT_ERRORS, Unpublished, call_with_retry, retrying_producer
@@ -28,6 +27,8 @@ from harness.delivery.types import Delivery
 from harness.runtime import Runtime, is_job
 from harness.store.inbox import Arrival, outside_consumer
 
+#: Seconds to wait beyond the expiry of another worker's claim.
+_CLAIM_MARGIN = 5.0
 #: Seconds between polls while another worker holds the claim to send the body.
 _POLL_INTERVAL = 0.5
 
@@ -58,9 +59,9 @@ def complete_member(job: FinishedJob, result: Any, is_duplicate: bool, store: Ca
         store_marks(backend, request, result)
         store()
         backend.on_chord_part_return(request, SUCCESS, result)
-        return not (is_duplicate and redis_chords.is_claimed(backend, request.group))
+        return not (is_duplicate and is_claimed(backend, request.group))
 
-    deadline = time.monotonic() + redis_chords.get_claim_timeout(backend, body) + seconds if is_duplicate else 0.0
+    deadline = time.monotonic() + get_claim_timeout(backend, body) + seconds if is_duplicate else 0.0
     errbacks = UnsentRecorder(job.harness, job.delivery, "an errback of the chord's body")
     with retrying_producer(job.harness.app, seconds, description, errbacks.record_message):
         while not call_with_retry(part, seconds, description):
@@ -136,13 +137,38 @@ def _wrap_body(job: FinishedJob) -> Any:
             unsent.record_signature(dict(body), args, error)
             raise
         except Unpublished:
-            redis_chords.release_body(backend, request.group)
+            release_body(backend, request.group)
             raise
         if producer.permanent_error is not None:
             raise producer.permanent_error  # Celery calls the body's errbacks
 
     body.delay = delay
     return body
+
+
+# Celery's Redis result backend lets one worker publish a chord's body, under a claim that expires.
+
+
+def release_body(backend: Any, group: str) -> None:
+    """Keep Celery from deleting a chord whose body was not published, so that the next delivery publishes it."""
+    if isinstance(backend, RedisBackend):
+        backend.client.delete(backend.get_key_for_group(group, ".c"))
+
+
+def is_claimed(backend: Any, group: str) -> bool:
+    """Return whether another worker holds the claim to publish the body. A dead worker's claim expires."""
+    if not isinstance(backend, RedisBackend):
+        return False
+    claim = backend.client.get(backend.get_key_for_group(group, ".c"))
+    return claim not in (None, b"done", "done") and bool(backend.client.exists(backend.get_key_for_group(group, ".s")))
+
+
+def get_claim_timeout(backend: Any, body: Any) -> float:
+    """Return the seconds after which another worker's claim on the body has certainly expired."""
+    if not isinstance(backend, RedisBackend):
+        return 0.0
+    join_timeout = backend.app.conf.result_chord_join_timeout or 5.0
+    return float(backend._chord_publish_claim_expires(max(5, int(join_timeout * 2)), body)) + _CLAIM_MARGIN
 
 
 # For result backends without native chord support, Celery's `chord_unlock` task sends the body. That task is

@@ -1,8 +1,8 @@
 """kombu's channel class: route what is published, and settle what is consumed."""
 
 import logging
-from collections.abc import Callable, Collection
-from functools import partial
+from collections.abc import Callable, Collection, Sequence
+from functools import cached_property, partial
 from typing import Any
 
 from amqp.protocol import queue_declare_ok_t
@@ -22,7 +22,6 @@ from harness.relay.feeds import Feeds, Lease, QueueDepth
 from harness.runtime import Runtime
 from harness.transport import sending
 from harness.transport.broadcasts import ERROR, Broadcasts, Payload
-from harness.transport.declaration import Declaration
 from harness.transport.feed import Feed, Settlement
 from harness.transport.pump import Pump
 from harness.transport.revocations import record_revocation
@@ -44,6 +43,44 @@ class TransportMessage(virtual.Message):
         self.harness_queue = payload.get(STORED_QUEUE)
         if (error := payload.get(ERROR)) is not None:
             self.errors.append((type(error), error, None))
+
+
+class Declaration(Sequence[Any]):
+    """Stands in for `queue_declare_ok_t`, and counts the queue's messages when that field is first read.
+
+    kombu's entities declare a queue before they send to it, and ignore the answer. A send must not pay for a count.
+    """
+
+    consumer_count = 0
+
+    def __init__(self, queue: str, count_messages: Callable[[str], int]) -> None:
+        self.queue = queue
+        self._count_messages = count_messages
+
+    @cached_property
+    def message_count(self) -> int:
+        return self._count_messages(self.queue)
+
+    def __len__(self) -> int:
+        return len(queue_declare_ok_t._fields)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self.queue if index == 0 else self._read()[index]
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self._read() == other)
+
+    def __hash__(self) -> int:
+        return hash(self._read())
+
+    def __repr__(self) -> str:
+        return repr(self._read())
+
+    def _asdict(self) -> dict[str, Any]:
+        return dict(self._read()._asdict())
+
+    def _read(self) -> Any:
+        return queue_declare_ok_t(self.queue, self.message_count, self.consumer_count)
 
 
 class Channel(virtual.Channel):

@@ -23,8 +23,7 @@ from harness.schema.tables import tables_of
 from harness.store.django_tests import is_testing
 from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.channel import STORED_QUEUE, Channel
-from harness.transport.doorbell import Doorbell
-from harness.transport.pump import Pump
+from harness.transport.pump import Doorbell, Pump
 from harness.transport.sending import require_connection
 from harness.worker.sidecars.process import is_worker
 

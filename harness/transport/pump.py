@@ -2,13 +2,15 @@
 
 import logging
 import math
+import os
 import select
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, finalize
 
 from harness.core.forks import after_fork, detect_fork
 from harness.core.text import masked
@@ -22,7 +24,6 @@ from harness.relay.wake_up import WakeUp
 from harness.runtime import Runtime
 from harness.store.monitoring.heartbeats import RELAY
 from harness.transport.broadcasts import Broadcasts, Payload
-from harness.transport.doorbell import Doorbell
 from harness.transport.feed import Feed
 from harness.transport.routing import Router
 from harness.worker.sidecars.relay import build_relay
@@ -39,6 +40,31 @@ CLOSE_TIMEOUT = 10.0
 
 _feeding: WeakKeyDictionary[Runtime, Pump] = WeakKeyDictionary()
 after_fork(_feeding.clear)
+
+
+class Doorbell:
+    """A pipe that is readable from `ring` until `clear`. Any thread may ring it, even after its reader has ended."""
+
+    def __init__(self) -> None:
+        self._reader, self._writer = os.pipe()
+        self._is_ringing = False
+        for descriptor in (self._reader, self._writer):
+            os.set_blocking(descriptor, False)
+            finalize(self, os.close, descriptor).atexit = False
+
+    def fileno(self) -> int:
+        return self._reader
+
+    def ring(self) -> None:
+        if not self._is_ringing:
+            self._is_ringing = True
+            os.write(self._writer, b".")
+
+    def clear(self) -> None:
+        """Call this before looking for work."""
+        with suppress(BlockingIOError):
+            os.read(self._reader, 1024)
+        self._is_ringing = False
 
 
 class Pump:

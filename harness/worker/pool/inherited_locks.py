@@ -1,8 +1,11 @@
-"""Free a new pool process of the locks that the harness's threads held when it was forked.
+"""Keep a pool process from inheriting a lock that one of the harness's threads holds.
 
-A fork copies a thread's locks but not the thread, and any check before the fork is a race. The new process, however,
-knows what it has inherited. It gives its log streams new locks. A half-imported module cannot be repaired, so then the
-process exits as if recycled, before it is initialised, and the pool forks another.
+A fork copies a thread's locks but not the thread. The fork therefore waits for a moment while a thread is in a call
+that holds one, but not while it waits for a reply.
+
+Any check before the fork is a race. The new process, however, knows what it has inherited. It gives its log streams new
+locks. A half-imported module cannot be repaired, so then the process exits as if recycled, before it is initialised,
+and the pool forks another.
 """
 
 import io
@@ -11,7 +14,11 @@ import os
 import sys
 import threading
 import time
+import traceback
 from contextlib import suppress
+from contextvars import ContextVar
+from functools import cache
+from types import FrameType
 from typing import Any
 
 from billiard.pool import EX_RECYCLE
@@ -21,13 +28,32 @@ from celery.worker.components import Pool
 from kombu.utils.compat import detect_environment
 
 from harness.db.native_threads import NATIVE_THREADS
-from harness.worker.sidecars.fork_safety import IS_POOL_FORK, delay_unsafe_forks
+from harness.worker.sidecars.process import is_worker
 
 #: The fewest and the most seconds between two forks during an import.
 MIN_PAUSE = 0.02
 MAX_PAUSE = 0.5
 #: Seconds after which an import no longer keeps processes from starting, because it may never end.
 GIVE_UP_AFTER = 30.0
+#: Seconds for which a fork waits for an import, whose module the child could never import, and for any other call.
+IMPORT_WAIT = 5.0
+CALL_WAIT = 0.25
+_IMPORT = ("importlib._bootstrap", "_find_and_load")
+#: The functions that hold another lock of Python's, by module.
+_LOCKING = {
+    ("logging", "handle"),
+    ("functools", "__get__"),
+    ("kombu.utils.objects", "__get__"),
+    ("celery.app.base", "finalize"),
+}
+#: The C functions that release the GIL and take locks of OpenSSL or the resolver.
+_NATIVE = {"do_handshake", "getaddrinfo", "load_cert_chain", "load_verify_locations", "set_default_verify_paths"}
+
+#: Whether the pool is forking. It waits for no import, because its process checks for one: see `_after_fork`.
+IS_POOL_FORK = ContextVar("harness_is_pool_fork", default=False)
+
+#: The calls that have outlasted their wait. They probably wait for a server, and must not delay every fork.
+_slow_calls: set[FrameType] = set()
 
 
 class InheritedLocksStep(bootsteps.Step):
@@ -62,6 +88,42 @@ def _extend(base: Any) -> type:
             return super().WorkerProcess(worker)
 
     return GuardedPool
+
+
+@cache
+def delay_unsafe_forks() -> None:
+    """Have each later fork of the worker's main process wait for a safe moment."""
+    os.register_at_fork(before=_wait_for_calls)
+
+
+def _wait_for_calls() -> None:
+    began = time.monotonic()
+    while is_worker():
+        calls = _find_locking_calls()
+        _slow_calls.intersection_update(calls)
+        if not (waits := [seconds for call, seconds in calls.items() if call not in _slow_calls]):
+            return
+        if time.monotonic() - began > max(waits):
+            _slow_calls.update(calls)
+            return
+        time.sleep(0.001)
+
+
+def _find_locking_calls() -> dict[FrameType, float]:
+    """Return the calls in which the harness's other threads may hold a lock, with the seconds to wait for each."""
+    calls = {}
+    for thread, top in sys._current_frames().items():
+        stack = {frame: str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(top)}
+        if thread == threading.get_ident() or not any(module.startswith("harness.") for module in stack.values()):
+            continue
+        if _NATIVE.intersection(top.f_code.co_names):
+            calls[top] = CALL_WAIT
+        for frame, module in stack.items():
+            if (function := (module, frame.f_code.co_name)) in _LOCKING:
+                calls[frame] = CALL_WAIT
+            elif function == _IMPORT and not IS_POOL_FORK.get():
+                calls[frame] = IMPORT_WAIT
+    return calls
 
 
 class _Imports:

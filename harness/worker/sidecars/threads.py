@@ -16,7 +16,7 @@ from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
 from harness.store.monitoring.heartbeats import RELAY, WATCH
 from harness.worker.extensions import get_extensions
-from harness.worker.sidecars.fork_safety import delay_unsafe_forks
+from harness.worker.pool.inherited_locks import delay_unsafe_forks
 from harness.worker.sidecars.health import SidecarHealth
 
 log = logging.getLogger("harness")

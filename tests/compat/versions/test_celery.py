@@ -12,7 +12,7 @@ from celery.app.task import Context
 from redis import Redis
 
 import harness
-from harness.canvas import redis_chords
+from harness.canvas.chords import release_body
 from harness.canvas.publishing import Unpublished
 from harness.canvas.step import assign_ids
 from tests.rigs.workers import ForkedWorker, State, client, until
@@ -87,7 +87,7 @@ def test_duplicate_chord_member_counts_once(chord):
 
 def test_unpublished_chord_body_is_sent_by_the_next_delivery(chord):
     def fail(_):
-        redis_chords.release_body(chord.backend, "group")
+        release_body(chord.backend, "group")
         raise Unpublished
 
     chord.count(0, 1)
