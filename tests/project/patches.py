@@ -139,6 +139,11 @@ PATCHES = (
         "`Thread.start` and `ThreadPoolExecutor.submit`",
         "The process; only observes",
     ),
+    Patch(
+        ["jobs/child_processes.py"],
+        "`Process.start`, `ProcessPoolExecutor.submit` and the methods of `multiprocessing.Pool`",
+        "The process; acts inside a job",
+    ),
     Patch(["jobs/send/outside_sends.py"], "`Celery.send_task`", "The process; acts inside a job"),
     Patch(["features/once/open_fences.py"], "`on_retry` and `on_failure`", "A plain task that calls `once()`"),
     Patch(["db/dbapi/drivers.py"], "`commit` of the job's driver connection, or the class of asyncpg's", "One job"),
@@ -228,7 +233,8 @@ INSPECTIONS = (
 #: The other private names that the harness reads, calls or sets, by library. Workers do not verify them.
 OTHER_NAMES = {
     "Python": (
-        "_current_frames _exit _exit_callbacks _get_running_loop _getframe _handlerList _is_owned _module_locks _ready"
+        "_current_frames _exit _exit_callbacks _get_running_loop _getframe _handlerList _is_owned _module_locks _ready "
+        "_target"
     ),
     "Celery": (
         "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "

@@ -120,9 +120,9 @@ ENFORCED = [
     ("updates_state", DJANGO, ["PROGRESS"], "failed"),
     ("calls_procedure_on_other_alias", DJANGO, [], "wrote through Django's 'other' connection"),
     ("forks", DJANGO, ["a", "child in job: 0"], None),
-    ("writes_in_fork", DJANGO, [], "wrote through Django's 'default' connection in a forked process"),
-    ("reads_in_fork", DJANGO, [], "read public.ledger through Django's 'default' connection in a forked process"),
-    ("reads_in_earlier_fork", DJANGO, [], "read public.ledger through .* in a forked process"),
+    ("writes_in_fork", DJANGO, [], "wrote through Django's 'default' connection in a child process"),
+    ("reads_in_fork", DJANGO, [], "read public.ledger through Django's 'default' connection in a child process"),
+    ("reads_in_earlier_fork", DJANGO, [], "read public.ledger through .* in a child process"),
 ]
 POOLED = ("own-psycopg2", "django-psycopg", "factory-psycopg2", "async-psycopg")
 SCHEMA = """

@@ -92,7 +92,7 @@ def sends_on_commit(harness: Runtime, job: object) -> bool:
     return (harness.settings.send_on_commit if chosen is None else chosen) is not False
 
 
-def is_redirected(app: Celery, starter: Context | None) -> bool:
+def is_redirected(app: Celery | None, starter: Context | None) -> bool:
     """Return whether the caller has chosen where `app` sends. `starter` is the context that started its thread."""
     blocks = [block for block in _BLOCKS.get() if block.active and block.transaction is current_transaction()]
     if any(block.sink is None or block.harness.app is app for block in blocks):

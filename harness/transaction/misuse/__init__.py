@@ -1,1 +1,1 @@
-"""Detect work that a handler does outside the job's transaction: on other connections, in threads and in forks."""
+"""Detect work that a handler does outside the job's transaction: on other connections, in threads and in children."""

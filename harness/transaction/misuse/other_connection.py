@@ -31,6 +31,10 @@ THREAD_WRITE = (
     "wrote from another thread, outside the job's transaction, so a retry would repeat the write. Write in the "
     "handler's thread, use once() or job.outside_transaction() in the other one, or pass atomic=False."
 )
+_CHILD_WRITE = (
+    "wrote through {}, outside the job's transaction, so a retry would repeat the write. Write in the handler's "
+    "process, guard the write with once(), hand it to the child inside job.outside_transaction(), or pass atomic=False."
+)
 _SAME_DATABASE = (
     "wrote through {}, outside the job's transaction, so a retry would repeat the write. Use the connection given as "
     'Harness(app, sessions=...) or database="django" (an asyncio engine needs an async def job), mark the write as '
@@ -87,6 +91,10 @@ class OtherConnection:
     is_postgres: bool = True
     is_replica: bool = False
     thread_context: Context | None = None
+
+    def __post_init__(self) -> None:
+        if self.transaction.is_inherited:
+            self.name += " in a child process"
 
     @property
     def transaction(self) -> JobTransaction:
@@ -255,6 +263,8 @@ class OtherConnection:
             return
         if not self.is_postgres:  # it cannot have a fence, and may be no more than a file
             self.observer.warn(_NOT_POSTGRESQL.format(self.name))
+        elif self.transaction.is_inherited:
+            self.observer.reject(_CHILD_WRITE.format(self.name))
         elif self.thread_context is not None:
             self.observer.reject(THREAD_WRITE)
         elif self._is_job_database():

@@ -37,7 +37,7 @@ def find_thread_context() -> Context | None:
     """Return the context of the running handler that this thread works for, unless the thread has left its job."""
     context: Context | None = vars(threading.current_thread()).get(_CONTEXT)
     transaction = context and context[CURRENT]
-    return context if transaction and transaction.is_joinable and CURRENT not in copy_context() else None
+    return context if transaction and transaction.is_running and CURRENT not in copy_context() else None
 
 
 def find_starting_transaction() -> JobTransaction | None:

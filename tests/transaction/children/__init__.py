@@ -1,0 +1,1 @@
+"""The work of the child processes of a job."""

@@ -1,0 +1,142 @@
+"""Tasks that hand their work to a child process. `ADAPTER` is "django" or "sqlalchemy"."""
+
+import multiprocessing
+import os
+import threading
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager, nullcontext
+from functools import cache, partial
+
+import django
+from celery import Celery, current_task
+from django.conf import settings
+from django.db import connection, transaction
+from sqlalchemy import NullPool, create_engine, make_url, orm
+
+from harness import Harness, Job
+
+URL = make_url(os.environ["HARNESS_DATABASE_URL"]).set(drivername="postgresql+psycopg2")
+USES_DJANGO = os.environ["ADAPTER"] == "django"
+
+app = Celery("children", broker=os.environ["BROKER_URL"])
+app.conf.update(task_default_queue="jobs", harness_relay="off")
+if USES_DJANGO:
+    database = {"NAME": URL.database, "USER": URL.username, "PASSWORD": URL.password, "PORT": URL.port}
+    database |= {"HOST": URL.host or URL.query["host"], "ENGINE": "django.db.backends.postgresql"}
+    settings.configure(DATABASES={"default": database})
+    django.setup()
+    harness = Harness(app, database="django")
+else:
+    Session = orm.sessionmaker(create_engine(URL, poolclass=NullPool))
+    harness = Harness(app, sessions=Session)
+multiprocessing.set_forkserver_preload([__name__])
+
+
+@contextmanager
+def begin():
+    """Provide what `once()` takes, and a function that runs a statement."""
+    if USES_DJANGO:
+        try:
+            with transaction.atomic(), connection.cursor() as cursor:
+                yield connection, cursor.execute
+        finally:
+            connection.close()
+    else:
+        with Session.begin() as session:
+            yield session, session.connection().exec_driver_sql
+
+
+def run(statement, task_id):
+    with begin() as (_, execute):
+        execute(statement, (task_id,))
+
+
+def writes(task_id):
+    run("INSERT INTO ledger (job_id) VALUES (%s)", task_id)
+
+
+def writes_in_function(task_id):
+    run("SELECT add_note(%s)", task_id)
+
+
+def writes_in_thread(task_id):
+    thread = threading.Thread(target=writes, args=[task_id])
+    thread.start()
+    thread.join()
+
+
+def writes_once(task_id):
+    with begin() as (session, execute):
+        if harness.once(session, "note", job_id=task_id):
+            execute("INSERT INTO ledger (job_id) VALUES (%s)", (task_id,))
+
+
+def reads(task_id):
+    run("SELECT count(*) FROM ledger WHERE job_id = %s", task_id)
+
+
+def computes(task_id):
+    sum(map(ord, task_id))
+
+
+def sends(task_id):
+    plain_note.delay(task_id)
+
+
+def sends_job(task_id):
+    note.delay(task_id)
+
+
+def applies_job(task_id):
+    note.apply([task_id])
+
+
+def sends_with_id(task_id):
+    note.apply_async([task_id], task_id=f"{task_id}/note")
+
+
+def sends_immediately(task_id):
+    with harness.send_immediately():
+        sends(task_id)
+
+
+@cache
+def get_executor(method):
+    return ProcessPoolExecutor(1, multiprocessing.get_context(method))
+
+
+@cache
+def get_pool(method):
+    return multiprocessing.get_context(method).Pool(1)
+
+
+def hand_over(child, work):
+    """Wait for `work` in a child such as "pool spawn". As in many programs, nobody looks at its error."""
+    kind, method = child.split()
+    work = partial(globals()[work], current_task.request.id)
+    if kind == "process":
+        process = multiprocessing.get_context(method).Process(target=work)
+        process.start()
+        process.join()
+    elif kind == "pool":
+        get_pool(method).starmap_async(work, [()]).wait()
+    else:
+        get_executor(method).submit(work).exception()
+
+
+@harness.job(name="job")
+def atomic(child: str, work: str, block: str = "", *, job: Job):
+    blocks = {"": nullcontext, "outside": job.outside_transaction, "immediately": harness.send_immediately}
+    with blocks[block]():
+        hand_over(child, work)
+
+
+@harness.job(name="note", defer_commits=True)
+def note(task_id: str):
+    writes(task_id)
+
+
+plain_note = app.task(name="plain_note")(writes)
+harness.job(name="not_atomic", atomic=False)(hand_over)
+harness.job(name="repeatable", effects="none")(hand_over)
+app.task(name="plain")(hand_over)
