@@ -4,11 +4,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import click
-from sqlalchemy.exc import ArgumentError, DBAPIError
+lazy from sqlalchemy.exc import ArgumentError, DBAPIError
 
 from harness.core.errors import HarnessError
 from harness.core.text import with_dev_hint
-from harness.db.errors import (
+from harness.ops.cli.output import one_line
+from harness.ops.cli.terminal import COMMAND, fail, where
+from harness.runtime import Runtime
+lazy from harness.db.errors import (
     DatabaseUnavailable,
     SchemaOutdated,
     explain_setup_error,
@@ -16,12 +19,9 @@ from harness.db.errors import (
     is_unavailable,
     sqlstate,
 )
-from harness.ops.cli.database_variable import USES_VARIABLE
-from harness.ops.cli.output import one_line
-from harness.ops.cli.terminal import COMMAND, fail, where
-from harness.ops.errors import AuditUnavailable
-from harness.runtime import Runtime
-from harness.settings import read_database_variable
+lazy from harness.ops.cli.database_variable import USES_VARIABLE
+lazy from harness.ops.errors import AuditUnavailable
+lazy from harness.settings import read_database_variable
 
 #: Commands that change no jobs.
 _READS = ("list", "show", "inbox", "job", "runs", "status", "check", "causes", "metrics", "health", "verify", "export")
@@ -32,6 +32,8 @@ def explain_errors(ctx: click.Context) -> Iterator[None]:
     """End the command with an explanation if the block raises a known error."""
     try:
         yield
+    except click.exceptions.Exit, click.ClickException:  # as after --help, which must not import the errors below
+        raise
     except AuditUnavailable as error:
         fail(f"{error}. Nothing was shown or changed.")
     except SchemaOutdated as error:

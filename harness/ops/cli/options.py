@@ -10,10 +10,24 @@ from click.core import ParameterSource
 
 from harness.core.durations import parse_duration, parse_time, reject_months
 from harness.core.errors import UsageError
-from harness.ops.cli.terminal import os_user
+from harness.ops.cli.terminal import ACTOR, os_user
 
+
+def _keep_actor(ctx: click.Context, param: click.Parameter, actor: str) -> None:
+    ctx.meta[ACTOR] = actor
+
+
+#: `current_admin` applies this option, so a command has no parameter for it.
 actor_option = click.option(
-    "--actor", default=os_user, show_default="the OS user", help="The name to record in the audit log."
+    "--actor",
+    default=os_user,
+    show_default="the OS user",
+    callback=_keep_actor,
+    expose_value=False,
+    help="The name to record in the audit log.",
+)
+limit_option = click.option(
+    "--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows."
 )
 reveal_option = click.option("--reveal", is_flag=True, help="Show masked values. This is recorded in the audit log.")
 json_option = click.option("--json", "as_json", is_flag=True, help="Write JSON instead of text.")

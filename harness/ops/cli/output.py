@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from harness.core import text as core_text
-from harness.core.quoting import escape
+from harness.core.quoting import escape, quote_positional
 from harness.core.text import with_app
 
 #: Indentation of an entry's detail lines.
@@ -57,6 +57,11 @@ def format_time(value: datetime | None) -> str:
 def pluralize(count: int, noun: str) -> str:
     """Format a count with its noun. Thousands are not grouped, so that the count can be passed to `--expect`."""
     return core_text.pluralize(count, noun, separator="")
+
+
+def job_command(job_id: str) -> str:
+    """Return the command line that shows a job."""
+    return f"celery -A yourapp harness job {quote_positional(job_id)}"
 
 
 def write_entries(head: Sequence[str], rows: Iterable[tuple[Sequence[str], str | Sequence[str]]]) -> None:

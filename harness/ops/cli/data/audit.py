@@ -3,6 +3,7 @@
 import json
 import re
 import sys
+from collections.abc import Sequence
 from textwrap import indent
 from typing import Any
 
@@ -12,9 +13,18 @@ lazy from sqlalchemy.exc import DBAPIError
 from harness.core.errors import NothingToErase
 from harness.failures.failure_records import FailureRecord
 from harness.ops.audit.seals import BEGIN
-from harness.ops.cli.options import Parsed, actor_option, choice, json_option, reveal_option
+from harness.ops.cli.options import Parsed, actor_option, choice, json_option, limit_option, reveal_option
 from harness.ops.cli.output import echo, format_time, pluralize, write_entries, write_json, write_line
-from harness.ops.cli.terminal import EXIT_CODES, FAILED, current_admin, fail, may_read_payloads, rerun_command
+from harness.ops.cli.terminal import (
+    EXIT_CODES,
+    FAILED,
+    OK,
+    current_admin,
+    exit_with,
+    fail,
+    may_read_payloads,
+    rerun_command,
+)
 from harness.store.audit import Action
 lazy from harness.db.errors import INSUFFICIENT_PRIVILEGE, sqlstate
 lazy from harness.ops.erasing.erasure import NEEDS_OWNER
@@ -40,7 +50,7 @@ def audit() -> None:
 @click.option("--actor", help="Filter by actor.")
 @click.option("--action", type=choice([*Action]), metavar="ACTION", help=f"Filter by action: {', '.join(Action)}.")
 @click.option("--tenant", help="Filter by tenant.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@limit_option
 @click.option("--before", type=int, metavar="ID", help="Show the page of entries older than ID.")
 @json_option
 def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
@@ -57,18 +67,14 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
     if not rows:
         write_line("no audit entry matches")
         return
-    write_entries(
-        (">id", "at", "action", ">dead letter", "actor"),
-        (
-            (
-                (str(row["id"]), format_time(row["at"]), row["action"], str(row["letter_id"] or ""), row["actor"]),
-                _subject(row) + (f": {row['reason']}" if row["reason"] else ""),
-            )
-            for row in rows
-        ),
-    )
+    write_entries((">id", "at", "action", ">dead letter", "actor"), map(_entry, rows))
     if more:
         write_line(f"next page: {rerun_command('--before', rows[-1]['id'])}")
+
+
+def _entry(row: dict[str, Any]) -> tuple[Sequence[str], str]:
+    cells = (str(row["id"]), format_time(row["at"]), row["action"], str(row["letter_id"] or ""), row["actor"])
+    return cells, _subject(row) + (f": {row['reason']}" if row["reason"] else "")
 
 
 def _subject(row: dict[str, Any]) -> str:
@@ -84,13 +90,13 @@ def _subject(row: dict[str, Any]) -> str:
 @json_option
 @reveal_option
 @actor_option
-def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
+def show(audit_id: int, reveal: bool, as_json: bool) -> None:
     """Show one audit entry.
 
     A `dead_lettered` entry retains the message and failures for harness_audit_messages_ttl. Secrets are masked, and
     the read is audited.
     """
-    admin = current_admin(actor)
+    admin = current_admin()
     row = admin.audit_log.get(audit_id, payload=may_read_payloads(admin, reveal=reveal), reveal=reveal)
     if as_json:
         write_json(row)
@@ -109,7 +115,7 @@ def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
 @click.argument("audit_ids", type=int, nargs=-1, required=True, metavar="ID...")
 @click.option("--reason", required=True, help="The reason, for the audit log.")
 @actor_option
-def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
+def erase(audit_ids: tuple[int, ...], reason: str) -> None:
     """Erase the messages retained by audit entries.
 
     Each ID must be a `dead_lettered` entry; all are erased or none. The entries remain and the erasure is recorded, so
@@ -119,7 +125,7 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
     if not reason.strip():
         raise click.UsageError("--reason is empty. Give a reason for the audit log.")
     try:
-        current_admin(actor).audit_log.erase(audit_ids, reason)
+        current_admin().audit_log.erase(audit_ids, reason)
     except NothingToErase as error:
         fail(f"{error} Nothing was erased.")
     except DBAPIError as error:
@@ -138,8 +144,7 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
     help="A chain head that you saved or found in a worker's log. Verification fails if the chain lacks it.",
 )
 @json_option
-@click.pass_context
-def verify(ctx: click.Context, heads: tuple[str, ...], as_json: bool) -> None:
+def verify(heads: tuple[str, ...], as_json: bool) -> None:
     """Check the audit log against its seals.
 
     Covers every service in the schema. A role that can write the tables can also rewrite the seals, which only --head
@@ -157,7 +162,7 @@ def verify(ctx: click.Context, heads: tuple[str, ...], as_json: bool) -> None:
         erased = f", {pluralize(found.erased, 'message')} erased" if found.erased else ""
         write_line(f"{result}: {pluralize(found.sealed, 'sealed row')}, {found.waiting} not sealed yet{erased}")
         write_line(f"head {found.head or 'none: nothing is sealed'}")
-    ctx.exit(FAILED if found.differences else 0)
+    exit_with(FAILED if found.differences else OK)
 
 
 def _progress(rows: int) -> None:
@@ -170,14 +175,14 @@ def _progress(rows: int) -> None:
 @click.option("--after", type=int, default=BEGIN, metavar="ID", help="Start after this entry.")
 @click.option("--messages", is_flag=True, help="Include the messages and failures of dead letters.")
 @actor_option
-def export(after: int, messages: bool, actor: str) -> None:
+def export(after: int, messages: bool) -> None:
     """Export the audit log as JSON lines, oldest first.
 
     Each line has the `row`, its seal `hash` (null if unsealed) and the `previous` seal. Rows of other services are
     replaced by a `digest`. With --messages, `message` holds the exact retained content in base64, which is audited as a
     reveal.
     """
-    for line in current_admin(actor, import_tasks=False).audit_log.export(after, messages=messages):
+    for line in current_admin(import_tasks=False).audit_log.export(after, messages=messages):
         click.echo(json.dumps(line))
 
 

@@ -11,7 +11,7 @@ lazy from sqlalchemy.exc import DBAPIError
 from harness.core.durations import coerce_duration
 from harness.ops.cli.options import json_option
 from harness.ops.cli.output import echo, write_json
-from harness.ops.cli.terminal import FAILED, OK, current_admin, current_harness, fail, where
+from harness.ops.cli.terminal import FAILED, OK, current_admin, current_harness, exit_with, fail, where
 from harness.runtime import Runtime
 from harness.schema.migrations import LockTimeouts, MigrationBlocked, grants
 lazy from harness.db.errors import INSUFFICIENT_PRIVILEGE, first_line, sqlstate
@@ -107,7 +107,7 @@ def migrate(
     elif sql:
         tables.write_sql(since, concurrently=concurrently)
     elif check:
-        ctx.exit(tables.check())
+        exit_with(tables.check())
     else:
         tables.change(down, yes=yes)
 

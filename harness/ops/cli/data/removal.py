@@ -6,7 +6,7 @@ import click
 
 from harness.ops.cli.options import actor_option, json_option
 from harness.ops.cli.output import pluralize, write_json, write_line
-from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, current_admin, fail, rerun_command
+from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, current_admin, exit_with, fail, rerun_command
 from harness.ops.cli.unmatched import reject_damaged, report_unmatched
 
 
@@ -18,17 +18,7 @@ from harness.ops.cli.unmatched import reject_damaged, report_unmatched
 @click.option("--yes", is_flag=True, help="Erase. The default is a dry run.")
 @actor_option
 @json_option
-@click.pass_context
-def erase(
-    ctx: click.Context,
-    job_id: str | None,
-    tenant: str | None,
-    reason: str,
-    unfinished: bool,
-    yes: bool,
-    actor: str,
-    as_json: bool,
-) -> None:
+def erase(job_id: str | None, tenant: str | None, reason: str, unfinished: bool, yes: bool, as_json: bool) -> None:
     """Erase every stored copy of a job's or a tenant's arguments.
 
     This deletes dead letters, the audit log's messages, results, recorded runs, keys and attachments. Job IDs, fences
@@ -37,7 +27,7 @@ def erase(
     """
     if not (job_id or tenant):
         raise click.UsageError("Specify --job-id or --tenant.")
-    eraser = current_admin(actor).erasure
+    eraser = current_admin().erasure
     unmatched = () if eraser.is_known(job_id=job_id, tenant=tenant) else (job_id, tenant)
     reject_damaged(unmatched)
     if not yes:
@@ -57,7 +47,7 @@ def erase(
             for each in remains:
                 write_line(f"would not be erased: {each}")
             write_line(f"nothing was erased; to erase: {rerun_command('--yes')}")
-        ctx.exit(PARTIAL if remains else OK)
+        exit_with(PARTIAL if remains else OK)
     erased = eraser.erase(reason, job_id=job_id, tenant=tenant, unfinished=unfinished)
     if not any(erased.counts.values()):  # a worker may have written a run meanwhile
         report_unmatched(unmatched)
@@ -71,7 +61,7 @@ def erase(
             write_line(f"not erased: {each}")
         for each in erased.notes:
             write_line(each)
-    ctx.exit(PARTIAL if erased.remains else OK)
+    exit_with(PARTIAL if erased.remains else OK)
 
 
 @click.command("empty-copy", epilog=EXIT_CODES)
@@ -80,14 +70,14 @@ def erase(
 @click.option("--yes", is_flag=True, help="Empty it. The default is to count.")
 @actor_option
 @json_option
-def empty_copy(database: str, reason: str, yes: bool, actor: str, as_json: bool) -> None:
+def empty_copy(database: str, reason: str, yes: bool, as_json: bool) -> None:
     """Delete the waiting work of every service from a copy of a database.
 
     DATABASE must be the name of the app's database, and no worker may be using it. This deletes waiting tasks, copies
     of tracked runs, leases and unsent notifications, without dead letters. It cancels bulk operations, and excludes the
     open dead letters from automatic replay. The fences stay, so finished jobs are still deduplicated.
     """
-    emptier = current_admin(actor, import_tasks=False).copies
+    emptier = current_admin(import_tasks=False).copies
     counts = emptier.empty(database, reason) if yes else emptier.count(database)
     if as_json:
         write_json({"dry_run": not yes, **counts})
@@ -105,14 +95,14 @@ def empty_copy(database: str, reason: str, yes: bool, actor: str, as_json: bool)
 @click.option("--ignore-order", is_flag=True, help="Also hand over jobs that wait for their turn in an ordering key.")
 @actor_option
 @json_option
-def leave(yes: bool, ignore_order: bool, actor: str, as_json: bool) -> None:
+def leave(yes: bool, ignore_order: bool, as_json: bool) -> None:
     """Hand waiting tasks to the broker, before you remove the harness.
 
     Each retry, scheduled job and stored message is published with its due time as the ETA, for plain Celery workers to
     run. Revoked tasks and the harness's own are deleted, as are its entries in django-celery-beat. The service's
     workers must be stopped. It exits with 1 if a task, a message or an open dead letter remains.
     """
-    leaver = current_admin(actor).leaving
+    leaver = current_admin().leaving
     found = leaver.leave(ignore_order=ignore_order) if yes else leaver.count()
     counts = asdict(found)
     rejected = counts.pop("rejected")

@@ -8,11 +8,11 @@ from typing import Any
 import click
 
 from harness.core.durations import format_duration
-from harness.core.quoting import escape, quote_positional
+from harness.core.quoting import escape
 from harness.core.text import short_type
-from harness.ops.cli.options import AGE, actor_option, choice, combine, json_option, until_options
-from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
-from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, confirm, current_admin, current_harness, fail
+from harness.ops.cli.options import AGE, actor_option, choice, combine, json_option, limit_option, until_options
+from harness.ops.cli.output import format_time, job_command, pluralize, write_entries, write_json, write_line
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, confirm, current_admin, current_harness, exit_with, fail
 from harness.ops.cli.unmatched import check_unmatched, is_damaged, reject_damaged, report_unmatched
 from harness.outcomes.state import STATES, Wait
 lazy from harness.ops.jobs.actions import MAX_CANCELLED
@@ -35,7 +35,6 @@ _DUE = {
     Wait.lease: "held",
     Wait.pause: "paused",
 }
-task_option = click.option("--task", help="Only this task's job. Required if several tenants use the ID.")
 #: The options that `_build_filter` reads.
 filter_options = combine(
     click.option("--state", type=choice(STATES), help="Filter by state."),
@@ -62,13 +61,12 @@ class _Inbox(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and self.get_command(ctx, args[0]) is None:
-            job = f"celery -A yourapp harness job {quote_positional(args[0])}"
-            ctx.fail(f"No such command {args[0]!r}. To look up a job: {job}")
+            ctx.fail(f"No such command {args[0]!r}. To look up a job: {job_command(args[0])}")
         return super().resolve_command(ctx, args)
 
 
 @click.group(cls=_Inbox, invoke_without_command=True, epilog=_CODES)
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@limit_option
 @filter_options
 @click.option("--blocked", is_flag=True, help="List blocked ordering keys instead.")
 @json_option
@@ -103,8 +101,8 @@ def inbox(ctx: click.Context, /, limit: int, blocked: bool, as_json: bool, **giv
         return
     if blocked:
         _blocked(limit, as_json)
-        return
-    _list(_build_filter(given), limit, as_json)
+    else:
+        _list(_build_filter(given), limit, as_json)
 
 
 @inbox.command("now", epilog=EXIT_CODES)
@@ -112,8 +110,7 @@ def inbox(ctx: click.Context, /, limit: int, blocked: bool, as_json: bool, **giv
 @click.option("--task", help="Select this task's waiting jobs.")
 @actor_option
 @json_option
-@click.pass_context
-def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: str, as_json: bool) -> None:
+def now_(job_ids: tuple[str, ...], task: str | None, as_json: bool) -> None:
     """Run waiting jobs now, by ID or task.
 
     Attempt counts are kept. Published and running jobs are unchanged, and ordered jobs still wait for their turn.
@@ -121,21 +118,18 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
     if not job_ids and task is None:
         raise click.UsageError("Specify job IDs or --task.")
     _reject_damaged(job_ids, task)
-    result = current_admin(actor).steering.run_now(job_ids or None, task=task)
+    result = current_admin().steering.run_now(job_ids or None, task=task)
     _report_skipped(job_ids, task, result)
     due = result.changed
     if as_json:
         write_json({"due": due})
     elif due:
-        write_line(
-            f"{pluralize(len(due), 'job')} due now: {', '.join(due[:MAX_IDS_SHOWN])}{' …' * (len(due) > MAX_IDS_SHOWN)}"
-        )
+        more = " …" if len(due) > MAX_IDS_SHOWN else ""
+        write_line(f"{pluralize(len(due), 'job')} due now: {', '.join(due[:MAX_IDS_SHOWN])}{more}")
     elif not result.kept:
-        write_line(
-            "no matching job is waiting in the inbox"
-            + (f"; see: celery -A yourapp harness job {quote_positional(job_ids[0])}" if job_ids else "")
-        )
-    ctx.exit(OK if due else NO_MATCH)
+        hint = f"; see: {job_command(job_ids[0])}" if job_ids else ""
+        write_line(f"no matching job is waiting in the inbox{hint}")
+    exit_with(OK if due else NO_MATCH)
 
 
 def _reject_damaged(job_ids: Sequence[str], task: str | None) -> None:
@@ -159,21 +153,20 @@ def _report_skipped(job_ids: Sequence[str], task: str | None, result: Reschedule
 @click.option("--queue", help="Only jobs of this queue.")
 @actor_option
 @json_option
-@click.pass_context
-def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) -> None:
+def resend_(queue: str | None, as_json: bool) -> None:
     """Publish sent jobs again after the broker lost its messages.
 
     Without this, they are resent when their lease expires (harness_lease). It is safe if the broker still has the
     messages: the fence deduplicates them. Running, scheduled and paused jobs are not affected.
     """
-    job_ids = current_admin(actor).steering.resend(queue)
+    job_ids = current_admin().steering.resend(queue)
     if not job_ids:
         check_unmatched(queue)
     if as_json:
         write_json({"due": job_ids})
     else:
         write_line(f"{pluralize(len(job_ids), 'job')} due now" if job_ids else "no inbox job is waiting in the broker")
-    ctx.exit(OK if job_ids else NO_MATCH)
+    exit_with(OK if job_ids else NO_MATCH)
 
 
 @inbox.command("cancel", epilog=EXIT_CODES)
@@ -184,9 +177,7 @@ def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) ->
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @actor_option
 @json_option
-def cancel_(
-    job_id: str | None, note: str, expect: int | None, yes: bool, actor: str, as_json: bool, **given: Any
-) -> None:
+def cancel_(job_id: str | None, note: str, expect: int | None, yes: bool, as_json: bool, **given: Any) -> None:
     """Cancel waiting tasks, by ID or filter.
 
     Each becomes a `revoked` dead letter, which can be replayed, and its ordering key continues. With filters, confirm
@@ -198,14 +189,14 @@ def cancel_(
     if job_id is None:
         if not any(given.values()) or "" in given.values():
             raise click.UsageError("Specify a job ID, or filters such as --task or --queue. None may be empty.")
-        _cancel_matching(_build_filter(given), note, expect, actor, is_confirmed=yes, as_json=as_json)
+        _cancel_matching(_build_filter(given), note, expect, is_confirmed=yes, as_json=as_json)
         return
     task = given.pop("task")
     if expect is not None or any(value is not None for value in given.values()):
         raise click.UsageError("Specify a job ID or filters, not both.")
     _reject_damaged([job_id], task)
     try:
-        dead = current_admin(actor).steering.cancel(job_id, note, task=task)
+        dead = current_admin().steering.cancel(job_id, note, task=task)
     except NotInInbox as error:
         fail(str(error), NO_MATCH)
     if as_json:
@@ -215,11 +206,9 @@ def cancel_(
         write_line(f"job {job_id} is cancelled: dead letter {each.dead_letter_id}")
 
 
-def _cancel_matching(
-    which: JobFilter, note: str, expect: int | None, actor: str, *, is_confirmed: bool, as_json: bool
-) -> None:
+def _cancel_matching(which: JobFilter, note: str, expect: int | None, *, is_confirmed: bool, as_json: bool) -> None:
     """Cancel the tasks that match now. Fewer than expected may match, because waiting tasks keep starting."""
-    steering = current_admin(actor).steering
+    steering = current_admin().steering
     row_ids = steering.select(which, MAX_MATCHED)
     if not row_ids:
         check_unmatched(which.task, which.queue, which.tenant, which.ordering_key, which.lease)
@@ -234,33 +223,24 @@ def _cancel_matching(
     if as_json:
         write_json({"matched": len(row_ids), "cancelled": cancelled})
     elif row_ids:
-        write_line(
-            f"{len(cancelled)} of {what} cancelled"
-            + ("; the others have started" if len(cancelled) < len(row_ids) else "")
-        )
+        rest = "; the others have started" if len(cancelled) < len(row_ids) else ""
+        write_line(f"{len(cancelled)} of {what} cancelled{rest}")
     else:
         write_line("no waiting task matches; the inbox does not hold the messages in Redis or RabbitMQ")
     if len(row_ids) == MAX_MATCHED:
         click.echo("More may match. Run the command again.", err=True)
-    click.get_current_context().exit(OK if cancelled else NO_MATCH)
+    exit_with(OK if cancelled else NO_MATCH)
 
 
 @inbox.command("postpone", epilog=EXIT_CODES)
 @click.argument("job_ids", metavar="JOB_ID...", nargs=-1, required=True)
-@task_option
+@click.option("--task", help="Only this task's job. Required if several tenants use the ID.")
 @until_options
 @click.option("--note", help="The reason, for the audit log.")
 @actor_option
 @json_option
-@click.pass_context
 def postpone_(
-    ctx: click.Context,
-    job_ids: tuple[str, ...],
-    task: str | None,
-    until: datetime | float,
-    note: str | None,
-    actor: str,
-    as_json: bool,
+    job_ids: tuple[str, ...], task: str | None, until: datetime | float, note: str | None, as_json: bool
 ) -> None:
     """Delay waiting jobs --until a time or --for a duration.
 
@@ -269,7 +249,7 @@ def postpone_(
     if until is None:
         raise click.UsageError("Specify --until or --for.")
     _reject_damaged(job_ids, task)
-    result = current_admin(actor).steering.postpone(job_ids, until, note, task=task)
+    result = current_admin().steering.postpone(job_ids, until, note, task=task)
     _report_skipped(job_ids, task, result)
     moved = result.changed
     if as_json:
@@ -278,21 +258,19 @@ def postpone_(
         write_line(f"{pluralize(len(moved), 'job')} postponed")
     else:
         write_line("no matching job is waiting in the inbox")
-    ctx.exit(OK if moved or result.kept else NO_MATCH)
+    exit_with(OK if moved or result.kept else NO_MATCH)
 
 
 @inbox.command("received", epilog=EXIT_CODES)
 @click.option("--source", metavar="NAME", help="Filter by source.")
 @click.option("--since", type=AGE, default="1d", show_default=True, help="How far back: 90m, 36h, 7d.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@limit_option
 @json_option
-@click.pass_context
-def received(ctx: click.Context, source: str | None, since: float, limit: int, as_json: bool) -> None:
+def received(source: str | None, since: float, limit: int, as_json: bool) -> None:
     """List received messages and their outcomes.
 
     Requires harness_keep_received. Unreadable messages are dead letters instead.
     """
-    harness = current_harness()
     found = current_admin().jobs.received(source, timedelta(seconds=since), limit)
     if as_json:
         write_json([asdict(one) for one in found])
@@ -300,11 +278,11 @@ def received(ctx: click.Context, source: str | None, since: float, limit: int, a
         rows = [((format_time(one.received_at), one.state or "?", one.source, one.task), one.job_id) for one in found]
         write_entries(("received", "state", "source", "task"), rows)
         write_line(pluralize(len(found), "message"))
-    elif harness.settings.keep_received is None:
+    elif current_harness().settings.keep_received is None:
         write_line("retention is disabled: set harness_keep_received, in days")
     else:
         write_line("nothing was received")
-    ctx.exit(OK if found else NO_MATCH)
+    exit_with(OK if found else NO_MATCH)
 
 
 def list_waiting(which: JobFilter, limit: int = 50) -> list[dict[str, Any]]:
@@ -395,8 +373,7 @@ def _held(key: HeldKey) -> dict[str, Any]:
 @click.command(epilog=EXIT_CODES)
 @click.option("--yes", is_flag=True, help="Apply the change. The default is a dry run.")
 @json_option
-@click.pass_context
-def reorder(ctx: click.Context, yes: bool, as_json: bool) -> None:
+def reorder(yes: bool, as_json: bool) -> None:
     """Repair sequences and job order after logical replication.
 
     Logical replication copies tables but not sequences, so inserts fail with duplicate IDs and new jobs overtake
@@ -418,4 +395,4 @@ def reorder(ctx: click.Context, yes: bool, as_json: bool) -> None:
         write_line(f"{pluralize(changed, 'position')} renumbered in the original order")
     else:
         write_line(f"{pluralize(ahead, 'position')} of another server found; nothing was done without --yes")
-    ctx.exit(OK if ahead or behind else NO_MATCH)
+    exit_with(OK if ahead or behind else NO_MATCH)

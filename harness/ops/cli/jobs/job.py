@@ -21,7 +21,16 @@ from harness.failures.failure_records import PartialFailure
 from harness.failures.reasons import is_tracked
 from harness.ops.cli.options import actor_option, json_option, reject_options, reveal_option
 from harness.ops.cli.output import INDENT, echo, format_time, one_line, pluralize, width, write_json, write_line
-from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, current_admin, current_harness, fail, may_read_payloads
+from harness.ops.cli.terminal import (
+    EXIT_CODES,
+    NO_MATCH,
+    OK,
+    current_admin,
+    current_harness,
+    exit_with,
+    fail,
+    may_read_payloads,
+)
 from harness.outcomes.state import TIMED, Wait
 from harness.runtime import Runtime
 lazy from harness.ops.admin import Admin
@@ -90,13 +99,13 @@ class _Findings:
 @json_option
 @reveal_option
 @actor_option
-def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json: bool) -> None:
+def job(job_id: str, full: bool, stack: bool, reveal: bool, as_json: bool) -> None:
     """Show a job's state and history.
 
     JOB_ID is the Celery task ID. If several tasks have used it, all are shown. With harness_history, the recorded
     runs follow, also for a tracked task.
     """
-    admin = current_admin(actor)
+    admin = current_admin()
     if stack:
         reject_options("--full", "--reveal", why="with --stack")
         _show_stacks(admin, job_id, as_json)
@@ -106,7 +115,7 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
     if as_json:
         entries = _build_entries(findings, payload)
         write_json(entries)
-        click.get_current_context().exit(OK if entries else NO_MATCH)
+        exit_with(OK if entries else NO_MATCH)
     _write_states(admin, findings, full and payload)
     _write_progress(findings)
     for note in (note for task in findings.tasks for note in task.notes):
@@ -302,10 +311,8 @@ def _describe_state(job: JobHistory, inbox_row: dict[str, Any] | None, by_worker
     match job.state:
         case HistoryState.withdrawn if job.dead_letter is not None:
             return f"dead letter {job.dead_letter.id} was withdrawn"
-        case HistoryState.done:
-            return (
-                "done" if not is_tracked(job.consumer) else REPLAY_SUCCEEDED if job.is_confirmed else "replay published"
-            )
+        case HistoryState.done if is_tracked(job.consumer):
+            return REPLAY_SUCCEEDED if job.is_confirmed else "replay published"
         case HistoryState.claimed:
             doing = "running outside a transaction" if is_non_atomic else "running an external call"
             worker = job.current.worker or next(iter(by_worker), None)
@@ -413,13 +420,13 @@ def why_unknown(count: int | None, details: str, remembered: str) -> str:
 @click.argument("url")
 @click.option("--output", type=click.File("wb"), default="-", help="A file to write to.  [default: standard output]")
 @actor_option
-def attachment(url: str, actor: str, output: IO[bytes]) -> None:
+def attachment(url: str, output: IO[bytes]) -> None:
     """Download an attached argument.
 
     URL is in the job's arguments, next to `harness_attached`. The content's SHA-256 is printed on standard error for
     comparison. The read is audited.
     """
-    current_admin(actor).audit_log.record_download("attachments", [masked(url)])
+    current_admin().audit_log.record_download("attachments", [masked(url)])
     digest = hashlib.sha256()
     size = 0
     with current_harness().attachments.open(url) as file:

@@ -52,14 +52,7 @@ def list_limits(name: str | None, key: str | None, keys: int, as_json: bool) -> 
 @actor_option
 @json_option
 def set_limit(
-    name: str,
-    key: str | None,
-    concurrency: int | None,
-    rate: str | None,
-    burst: int | None,
-    reason: str,
-    actor: str,
-    as_json: bool,
+    name: str, key: str | None, concurrency: int | None, rate: str | None, burst: int | None, reason: str, as_json: bool
 ) -> None:
     """Override the limit NAME for KEY, until it is reset.
 
@@ -67,7 +60,7 @@ def set_limit(
     starts obeys the override, and running jobs finish.
     """
     try:
-        allowance = _load(actor).override(name, key, build_allowance(concurrency, rate, burst), reason)
+        allowance = _load().override(name, key, build_allowance(concurrency, rate, burst), reason)
     except NoSuchLimit as error:
         fail(str(error), NO_MATCH)
     warn_if_damaged(key)
@@ -80,19 +73,19 @@ def set_limit(
 @click.option("--note", help="The reason, for the audit log.")
 @actor_option
 @json_option
-def reset_limit(name: str, key: str | None, note: str | None, actor: str, as_json: bool) -> None:
+def reset_limit(name: str, key: str | None, note: str | None, as_json: bool) -> None:
     """Remove the override of the limit NAME for KEY, and end its hold."""
     try:
-        allowance = _load(actor).reset(name, key, note)
+        allowance = _load().reset(name, key, note)
     except NothingToReset as error:
         reject_damaged([name, key])
         fail(str(error), NO_MATCH)
     _confirm(name, key, allowance, as_json)
 
 
-def _load(actor: str | None = None) -> Limiting:
+def _load() -> Limiting:
     current_harness().app.loader.import_default_modules()
-    return current_admin(actor).limits
+    return current_admin().limits
 
 
 def _confirm(name: str, key: str | None, allowance: Allowance, as_json: bool) -> None:

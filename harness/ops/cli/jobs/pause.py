@@ -29,12 +29,7 @@ def _parse_target(text: str) -> tuple[What, str]:
 @actor_option
 @json_option
 def pause(
-    what: tuple[What, str] | None,
-    reason: str | None,
-    until: datetime | float | None,
-    rate: float | None,
-    actor: str,
-    as_json: bool,
+    what: tuple[What, str] | None, reason: str | None, until: datetime | float | None, rate: float | None, as_json: bool
 ) -> None:
     """Pause a job, queue, tenant or ordering key.
 
@@ -50,7 +45,7 @@ def pause(
         return
     if reason is None:
         raise click.UsageError("--reason is required.")
-    made = current_admin(actor).pausing.pause(*what, reason, until=until, rate=rate)
+    made = current_admin().pausing.pause(*what, reason, until=until, rate=rate)
     warn_if_damaged(what[1])
     if warning := steer.get_pause_warning(harness, *what):
         click.echo(f"Warning: {warning}", err=True)
@@ -66,10 +61,10 @@ def pause(
 @click.option("--note", help="The reason, for the audit log.")
 @actor_option
 @json_option
-def resume(what: tuple[What, str], rate: float, note: str | None, actor: str, as_json: bool) -> None:
+def resume(what: tuple[What, str], rate: float, note: str | None, as_json: bool) -> None:
     """End a pause and release its jobs."""
     try:
-        ended = current_admin(actor).pausing.resume(*what, note, rate=rate)
+        ended = current_admin().pausing.resume(*what, note, rate=rate)
     except steer.NothingToResume as error:
         reject_damaged([what[1]])
         fail(str(error), NO_MATCH)
@@ -94,15 +89,18 @@ def _list(found: list[Pause], as_json: bool) -> None:
 @click.option("--note", help="The reason, for the audit log.")
 @actor_option
 @json_option
-def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> None:
+def schedule(entry: str | None, note: str | None, as_json: bool) -> None:
     """List the beat schedule, or run an entry now.
 
     It includes the entries of django-celery-beat and RedBeat, and marks those that are overdue.
     """
     current_harness().app.loader.import_default_modules()
     if entry is not None:
-        job_id = current_admin(actor).system.run_scheduled(entry, note)
-        write_json({"entry": entry, "job_id": job_id}) if as_json else write_line(f"{entry} runs now: job {job_id}")
+        job_id = current_admin().system.run_scheduled(entry, note)
+        if as_json:
+            write_json({"entry": entry, "job_id": job_id})
+        else:
+            write_line(f"{entry} runs now: job {job_id}")
         return
     reject_options("--note", why="without --run")
     found = current_admin().system.schedule()

@@ -11,7 +11,7 @@ from harness.core.durations import format_seconds
 from harness.core.quoting import dump_json
 from harness.ops.cli.options import AGE, TIME, Parsed, actor_option, choice, json_option
 from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
-from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, current_admin, may_read_payloads
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, current_admin, exit_with, may_read_payloads
 from harness.ops.request import read_pair
 from harness.worker.reporting.runs import RunOutcome
 lazy from harness.features.history.search import Term
@@ -56,8 +56,7 @@ def _join_words(ctx: click.Context, param: click.Parameter, given: tuple[str, ..
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of runs.")
 @actor_option
 @json_option
-@click.pass_context
-def runs(ctx: click.Context, /, newer: float | None, limit: int, actor: str, as_json: bool, **given: Any) -> None:
+def runs(newer: float | None, limit: int, as_json: bool, **given: Any) -> None:
     """List recorded runs, newest first.
 
     SEARCH is a job ID or its start, a task's name, an argument's value, or name=value. Every term must match. Runs are
@@ -67,7 +66,7 @@ def runs(ctx: click.Context, /, newer: float | None, limit: int, actor: str, as_
         if given["since"] is not None:
             raise click.UsageError("Specify --newer or --since, not both.")
         given["since"] = datetime.now(UTC) - timedelta(seconds=newer)
-    admin = current_admin(actor, import_tasks=False)
+    admin = current_admin(import_tasks=False)
     found = admin.runs.find(RunFilter(**given), limit=limit + 1, payload=may_read_payloads(admin, reveal=False))
     if as_json:
         write_json([run_json(run) for run in found[:limit]])
@@ -86,7 +85,7 @@ def runs(ctx: click.Context, /, newer: float | None, limit: int, actor: str, as_
     if (coverage := admin.runs.get_coverage()).dropped:
         dropped = pluralize(coverage.dropped, "run")
         click.echo(f"Workers could not record {dropped}, the last before {format_time(coverage.dropped_at)}.", err=True)
-    ctx.exit(OK if found else NO_MATCH)
+    exit_with(OK if found else NO_MATCH)
 
 
 def run_json(run: RunRecord) -> dict[str, Any]:

@@ -7,11 +7,11 @@ from typing import Any
 import click
 
 from harness.core.durations import format_duration, format_seconds
-from harness.core.quoting import escape, quote_positional
+from harness.core.quoting import escape
 from harness.core.text import format_rate, format_share
 from harness.ops.cli.options import actor_option, json_option
-from harness.ops.cli.output import format_time, write_entries, write_json, write_line
-from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, PARTIAL, current_admin, fail
+from harness.ops.cli.output import format_time, job_command, write_entries, write_json, write_line
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, PARTIAL, current_admin, exit_with, fail
 from harness.outcomes.state import STATES
 from harness.outcomes.status import Cancellation
 lazy from harness.ops.errors import NotFound
@@ -129,10 +129,7 @@ def _task(stats: TaskStats) -> tuple[str, ...]:
 @click.option("--terminate", is_flag=True, help="End the process of a running job or plain task.")
 @actor_option
 @json_option
-@click.pass_context
-def cancel(
-    ctx: click.Context, job_id: str, note: str, task: str | None, terminate: bool, actor: str, as_json: bool
-) -> None:
+def cancel(job_id: str, note: str, task: str | None, terminate: bool, as_json: bool) -> None:
     """Cancel a waiting or running job.
 
     The result is `cancelled`, `requested` if the job may still finish, or `too_late` (exit code 4).
@@ -142,17 +139,14 @@ def cancel(
 
     A plain task can only be terminated. What it has done stays done, and it leaves no dead letter.
     """
-    steering = current_admin(actor).steering
+    steering = current_admin().steering
     try:
         result = (steering.terminate if terminate else steering.stop)(job_id, note, task=task)
     except NotFound:
         what = "job or running task" if terminate else "job"
-        fail(
-            f"No {what} {escape(job_id)} is known. See: celery -A yourapp harness job {quote_positional(job_id)}",
-            NO_MATCH,
-        )
+        fail(f"No {what} {escape(job_id)} is known. See: {job_command(job_id)}", NO_MATCH)
     if as_json:
         write_json({"job_id": job_id, "result": result})
     else:
         write_line(f"job {job_id} {_ANSWERS[result]}")
-    ctx.exit(PARTIAL if result == Cancellation.too_late else OK)
+    exit_with(PARTIAL if result == Cancellation.too_late else OK)

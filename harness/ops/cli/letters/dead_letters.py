@@ -14,12 +14,12 @@ import click
 from harness.brokers.postgresql import is_postgresql
 from harness.core.durations import format_duration
 from harness.core.errors import NoSuchDeadLetter, Refused
-from harness.core.quoting import escape, quote_positional
+from harness.core.quoting import escape
 from harness.core.text import short_type
 from harness.failures.failure import Reason
 from harness.failures.reasons import EXCLUDED_FROM_BULK, count_attempts
-from harness.ops.cli.options import AGE, Parsed, actor_option, choice, combine, json_option, reveal_option
-from harness.ops.cli.output import one_line, pluralize, width, write_entries, write_json, write_line
+from harness.ops.cli.options import AGE, Parsed, actor_option, choice, combine, json_option, limit_option, reveal_option
+from harness.ops.cli.output import job_command, one_line, pluralize, width, write_entries, write_json, write_line
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     FAILED,
@@ -29,6 +29,7 @@ from harness.ops.cli.terminal import (
     confirm,
     current_admin,
     current_harness,
+    exit_with,
     fail,
     may_read_payloads,
     rerun_command,
@@ -61,6 +62,8 @@ _TYPED_ARGUMENTS = "harness.searched_arguments"
 #: The context key of the IDs of the dead letters that --argument could not search.
 _UNSEARCHED = "harness.unsearched"
 LIST_EXIT_CODES = "Exit codes: 0 success, even if nothing matches; 1 error; 2 usage error."
+#: What a replay or discard has done to each dead letter, by its ID.
+type _Done = list[tuple[int, Result | Exception]]
 
 
 class DeadLetterId(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
@@ -86,14 +89,11 @@ def _advise_on_id(text: str, param: click.Parameter | None) -> str:
         return f"Ranges are not supported, so list each ID: $(seq {ends[1]} {ends[2]})"
     if takes_several and re.fullmatch(r"[\d,\s]*,[\d,\s]*|\d+(\s+\d+)+", text):
         return f"Pass each ID as a separate word: {' '.join(re.findall('[0-9]+', text))}"
-    return f"To look up a job ID: celery -A yourapp harness job {quote_positional(text)}"
+    return f"To look up a job ID: {job_command(text)}"
 
 
 reason_option = click.option(
-    "--reason",
-    type=choice(list(Reason)),
-    metavar="REASON",
-    help="Filter by reason: exhausted, permanent, …",
+    "--reason", type=choice(list(Reason)), metavar="REASON", help="Filter by reason: exhausted, permanent, …"
 )
 
 
@@ -157,17 +157,17 @@ def dead_letters() -> None:
 @dead_letters.command("list", epilog=LIST_EXIT_CODES)
 @filter_options
 @search_masked_option
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@limit_option
 @click.option("--before", type=DeadLetterId(), metavar="ID", help="Show the page of dead letters older than ID.")
 @actor_option
 @json_option
-def list_(limit: int, before: int | None, reveal: bool, actor: str, as_json: bool, **given: Any) -> None:
+def list_(limit: int, before: int | None, reveal: bool, as_json: bool, **given: Any) -> None:
     """List dead letters, newest first.
 
     Shows pending ones unless --status is given. With --json, `total` counts all matches, and `next` is the value of
     --before for the next page, or null. The read is audited.
     """
-    admin = current_admin(actor)
+    admin = current_admin()
     _explain_masked_search(admin, given, reveal=reveal)
     now = datetime.now(UTC)
     which = _search(admin, _filter(given), reveal=reveal)
@@ -178,9 +178,7 @@ def list_(limit: int, before: int | None, reveal: bool, actor: str, as_json: boo
         page = {"total": total, "next": letters[-1].id if has_more else None, "dead_letters": found}
         write_json(page | _describe_unsearched())
     elif letters:
-        write_entries(
-            (">id", "age", "reason", ">attempts", "task"), [_entry(dead_letter, now) for dead_letter in letters]
-        )
+        write_entries((">id", "age", "reason", ">attempts", "task"), [_entry(each, now) for each in letters])
         write_line(("" if total == len(letters) else f"{len(letters)} of ") + pluralize(total, "dead letter"))
         if has_more:
             write_line(f"next page: {rerun_command('--before', letters[-1].id)}")
@@ -194,7 +192,7 @@ def list_(limit: int, before: int | None, reveal: bool, actor: str, as_json: boo
 @click.option("--fingerprint", help="Filter by error fingerprint.")
 @click.option("--tenant", help="Count only the dead letters of this tenant.")
 @click.option("--newer", type=AGE, help="Maximum age of the latest failure: 2h, 7d, 1d12h.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@limit_option
 @json_option
 def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **given: Any) -> None:
     """Group pending dead letters by cause.
@@ -223,13 +221,8 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
 
 def _entry(dead_letter: DeadLetter, now: datetime) -> tuple[Sequence[str], str]:
     age = format_duration((now - dead_letter.created_at).total_seconds())
-    values = (
-        str(dead_letter.id),
-        age,
-        dead_letter.reason,
-        str(count_attempts(dead_letter.reason, dead_letter.attempts)),
-        dead_letter.task + _note(dead_letter),
-    )
+    attempts = count_attempts(dead_letter.reason, dead_letter.attempts)
+    values = (str(dead_letter.id), age, dead_letter.reason, str(attempts), dead_letter.task + _note(dead_letter))
     return values, f"{dead_letter.job_id}: {short_type(dead_letter.error_type)}: {dead_letter.error_message}"
 
 
@@ -274,16 +267,15 @@ def _nothing_matches(admin: Admin, task: str | None) -> str:
 @reveal_option
 @actor_option
 @json_option
-def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: bool) -> None:
+def show(dead_letter_id: int, full: bool, reveal: bool, as_json: bool) -> None:
     """Show a dead letter's error, arguments and attempts.
 
     Secrets are masked unless --reveal is given. The read is audited, so a read-only connection omits the arguments.
     """
-    admin = current_admin(actor)
+    admin = current_admin()
+    payload = may_read_payloads(admin, reveal=reveal)
     try:
-        dead_letter = admin.letters.record(
-            dead_letter_id, payload=may_read_payloads(admin, reveal=reveal), reveal=reveal
-        )
+        dead_letter = admin.letters.record(dead_letter_id, payload=payload, reveal=reveal)
         details = admin.letters.get(dead_letter_id, payload=False)
     except NotFound:
         fail(str(no_such_dead_letter(admin.service, dead_letter_id)), NO_MATCH)
@@ -375,7 +367,6 @@ def _bulk(
     expect: int | None,
     yes: bool,
     dry_run: bool,
-    actor: str,
     note: str | None,
     as_json: bool,
     reveal: bool,
@@ -386,8 +377,7 @@ def _bulk(
     to_queue: str | None = None,
     **given: Any,
 ) -> None:
-    admin = current_admin(actor)
-    ctx = click.get_current_context()
+    admin = current_admin()
     _explain_masked_search(admin, given, reveal=reveal)
     found, named = _choose(admin, ids, given, skipped_reasons, reveal=reveal)
     found = found[:limit]
@@ -403,10 +393,10 @@ def _bulk(
         click.echo("To move jobs that were already replayed and still wait, add --status replayed.", err=True)
     if not found:
         if as_json:
-            write_json({"matched": 0, "dry_run": dry_run, "results": []} | _describe_unsearched())
+            _write_json_results([], {}, dry_run=dry_run)
         else:
             write_line(_nothing_matches(admin, given["task"]))
-        ctx.exit(NO_MATCH)
+        exit_with(NO_MATCH)
     if verb == "replay" and not rerun_finished:
         admin.letters.reject_finished(found)
     what = pluralize(len(found), "dead letter")
@@ -419,8 +409,8 @@ def _bulk(
     success = PARTIAL if _describe_unsearched() else OK
     if paced is not None and not dry_run:
         code = replay_paced(admin, found, seen, paced, as_json, rerun_finished=rerun_finished, no_effect=no_effect)
-        ctx.exit(code or success)
-    done: list[tuple[int, Result | Exception]] = []
+        exit_with(code or success)
+    done: _Done = []
 
     def progress(dead_letter_id: int, what: Result | Exception) -> None:
         done.append((dead_letter_id, what))
@@ -428,14 +418,13 @@ def _bulk(
             show_progress(len(done), len(found))
 
     counts = action(admin.review, found, reason=note, seen=seen, progress=progress, dry_run=dry_run)
-    if dry_run:
-        _write_dry_run(verb, done, as_json)
-    elif as_json:
-        results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
-        write_json({"matched": len(done), "dry_run": False, **counts, "results": results} | _describe_unsearched())
+    if as_json:
+        _write_json_results(done, {} if dry_run else counts, dry_run=dry_run)
+    elif dry_run:
+        _write_dry_run(verb, done)
     else:
         _write_results(done, counts)
-    ctx.exit(_exit_code([what for _, what in done]) or success)
+    exit_with(_exit_code([what for _, what in done]) or success)
 
 
 def _describe_replay(admin: Admin, ids: list[int], to_queue: str | None) -> None:
@@ -518,7 +507,7 @@ def _conflicts(admin: Admin, ids: list[int]) -> int:
 
 
 #: The summary line for each result.
-_DONE = {
+_SUMMARIES = {
     "replayed": "replayed: {sender} {jobs}",
     "discarded": "discarded: {jobs} will not run",
     "resolved": "resolved, nothing sent: {jobs} had already succeeded",
@@ -527,11 +516,12 @@ _DONE = {
 }
 
 
-def _write_dry_run(verb: str, done: list[tuple[int, Result | Exception]], as_json: bool) -> None:
-    if as_json:
-        results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
-        write_json({"matched": len(done), "dry_run": True, "results": results} | _describe_unsearched())
-        return
+def _write_json_results(done: _Done, counts: dict[str, int], *, dry_run: bool) -> None:
+    results = [{"dead_letter_id": dead_letter_id, **_result(what)} for dead_letter_id, what in done]
+    write_json({"matched": len(done), "dry_run": dry_run, **counts, "results": results} | _describe_unsearched())
+
+
+def _write_dry_run(verb: str, done: _Done) -> None:
     _write_failures(done)
     changed = [str(dead_letter_id) for dead_letter_id, what in done if what in (Result.replayed, Result.discarded)]
     resolved = [str(dead_letter_id) for dead_letter_id, what in done if what is Result.resolved]
@@ -543,7 +533,7 @@ def _write_dry_run(verb: str, done: list[tuple[int, Result | Exception]], as_jso
     write_line("; ".join([*outcomes, "nothing was done"]))
 
 
-def _write_failures(done: list[tuple[int, Result | Exception]]) -> None:
+def _write_failures(done: _Done) -> None:
     errors = [(dead_letter_id, _result(what)) for dead_letter_id, what in done if isinstance(what, Exception)]
     for dead_letter_id, error in errors[:MAX_ERRORS_SHOWN]:
         # A rejection already names its dead letter.
@@ -553,13 +543,13 @@ def _write_failures(done: list[tuple[int, Result | Exception]]) -> None:
         click.echo(f"… and {len(errors) - MAX_ERRORS_SHOWN} more; --json has them all", err=True)
 
 
-def _write_results(done: list[tuple[int, Result | Exception]], counts: dict[str, int]) -> None:
+def _write_results(done: _Done, counts: dict[str, int]) -> None:
     """Print each failure, then a total per result."""
     _write_failures(done)
     sender = "workers will run" if is_postgresql(current_harness().app.conf) else "the relay will publish"
     for kind, count in counts.items():
         if count:
-            what = _DONE[kind].format(sender=sender, jobs=pluralize(count, "job"))
+            what = _SUMMARIES[kind].format(sender=sender, jobs=pluralize(count, "job"))
             write_line(f"{pluralize(count, 'dead letter')} {what}")
 
 
@@ -576,21 +566,22 @@ def _exit_code(results: list[Result | Exception]) -> int:
     if all(isinstance(what, NoSuchDeadLetter) for what in results):
         return NO_MATCH
     errors = sum(isinstance(what, Exception) for what in results)
-    return OK if not errors else FAILED if errors == len(results) else PARTIAL
+    if not errors:
+        return OK
+    return FAILED if errors == len(results) else PARTIAL
 
 
 @click.command(epilog=EXIT_CODES)
 @actor_option
 @json_option
-@click.pass_context
-def prune(ctx: click.Context, actor: str, as_json: bool) -> None:
+def prune(as_json: bool) -> None:
     """Delete expired fences and closed dead letters.
 
     Fences expire after harness_processed_ttl or the job's remember=, unless the job is waiting or has an open dead
     letter. Closed dead letters expire after harness_dead_letters_ttl. This also runs every harness_prune_every seconds.
     Failed batches are logged and skipped (exit code 4).
     """
-    counts = current_admin(actor, import_tasks=False).maintenance.prune()
+    counts = current_admin(import_tasks=False).maintenance.prune()
     if as_json:
         write_json(counts)
     else:
@@ -598,22 +589,21 @@ def prune(ctx: click.Context, actor: str, as_json: bool) -> None:
         fences = pluralize(counts["fences"], "fence")
         letters = pluralize(counts["dead_letters"], "dead letter")
         write_line(f"deleted {fences} and {letters}{failed}")
-    ctx.exit(PARTIAL if counts["failed"] else OK)
+    exit_with(PARTIAL if counts["failed"] else OK)
 
 
 @click.command("replay-sweep", epilog=EXIT_CODES)
 @actor_option
 @json_option
-@click.pass_context
-def replay_sweep(ctx: click.Context, actor: str, as_json: bool) -> None:
+def replay_sweep(as_json: bool) -> None:
     """Replay the dead letters that can_replay allows.
 
     Those past max_age or max_replays are left for an operator instead. This also runs every harness_replay_every
     seconds. Exit code 4 means that a can_replay function raised.
     """
-    counts = current_admin(actor, import_tasks=False).maintenance.sweep()
+    counts = current_admin(import_tasks=False).maintenance.sweep()
     if as_json:
         write_json(counts)
     else:
         write_line(", ".join(f"{name.replace('_', ' ')} {count}" for name, count in counts.items()))
-    ctx.exit(PARTIAL if counts["failed"] else OK)
+    exit_with(PARTIAL if counts["failed"] else OK)

@@ -2,6 +2,7 @@
 
 import sys
 import time
+from contextlib import suppress
 from dataclasses import asdict
 
 import click
@@ -59,10 +60,8 @@ def replay_paced(
             show_progress(operation.total - operation.waiting, operation.total, _describe_outcomes(operation))
             time.sleep(STEP_EVERY)
     except KeyboardInterrupt:
-        try:
+        with suppress(Ended):
             admin.bulk.stop(act_id)
-        except Ended:
-            pass
         [operation] = admin.bulk.find(act_id)
     _clear_progress()
     if as_json:

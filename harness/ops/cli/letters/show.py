@@ -10,7 +10,7 @@ from typing import Any
 
 from harness.core.durations import format_duration
 from harness.core.ids import idempotency_key
-from harness.core.quoting import dump_json, quote, quote_positional
+from harness.core.quoting import dump_json, quote
 from harness.core.text import short_type
 from harness.failures.failure import Reason
 from harness.failures.failure_records import FailureRecord
@@ -24,7 +24,7 @@ from harness.failures.reasons import (
     count_attempts,
     get_replay_flags,
 )
-from harness.ops.cli.output import INDENT, echo, format_time, one_line, pluralize, width, write_line
+from harness.ops.cli.output import INDENT, echo, format_time, job_command, one_line, pluralize, width, write_line
 from harness.ops.cli.terminal import current_harness, is_unimportable
 from harness.outcomes.state import Wait
 lazy from harness.arguments.masks import find_masks
@@ -54,17 +54,11 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
     if fence == FenceState.DONE:
         return ["It has already succeeded. A replay only closes the dead letter, and sends nothing.", replay]
     if waits:
-        return [
-            "It is being replayed.",
-            f"{INDENT}celery -A yourapp harness job {quote_positional(dead_letter.job_id)}",
-        ]
+        return ["It is being replayed.", INDENT + job_command(dead_letter.job_id)]
     if advice is UNBUILT_ADVICE:
         return [*textwrap.wrap(f"{advice.do} {advice.more}", 100), discard]
     if dead_letter.has_no_message:
-        return [
-            "It could not be serialised, so there is nothing to replay. Send it manually, then discard.",
-            discard,
-        ]
+        return ["It could not be serialised, so there is nothing to replay. Send it manually, then discard.", discard]
     if advice is UNSTORABLE_ADVICE:
         return [*textwrap.wrap(advice.do, 100), discard]
     is_in_doubt = advice.safe.startswith("Yes") and is_unimportable(dead_letter.task)
@@ -146,7 +140,7 @@ def write_dead_letter(
     waits: bool,
     *,
     full: bool,
-    blocks: bool = False,
+    blocks: bool,
 ) -> None:
     """Print the error, its location, arguments, attempts and advice. `full` adds the message and history."""
     closed = dead_letter.resolved_at is not None and dead_letter.status == "replayed"

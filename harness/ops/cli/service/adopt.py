@@ -9,7 +9,7 @@ from harness.core.task_names import matches
 from harness.core.text import with_app
 from harness.ops.cli.options import json_option
 from harness.ops.cli.output import INDENT, echo, pluralize, write_json, write_line
-from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail
+from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, exit_with, fail
 from harness.runtime import Runtime
 lazy from harness.features.tracking.selection import tracked_tasks
 lazy from harness.ops.adoption.profile import Profile
@@ -75,7 +75,7 @@ def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
     else:
         echo("No tracked task matches.")
     if not reports:
-        click.get_current_context().exit(NO_MATCH)
+        exit_with(NO_MATCH)
 
 
 def _build_reports(harness: Runtime, patterns: tuple[str, ...]) -> tuple[list[TaskReport], list[str]]:

@@ -1,12 +1,13 @@
 """The `alerts` commands."""
 
 import uuid
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 import click
 
-from harness.ops.cli.options import DURATION, actor_option, json_option
+from harness.ops.cli.options import DURATION, actor_option, json_option, limit_option
 from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail
 from harness.ops.cli.unmatched import report_unmatched
@@ -24,7 +25,7 @@ def alerts() -> None:
 
 @alerts.command("list", epilog="Exit codes: 0 success, even if there are none; 1 error; 2 usage error.")
 @click.option("--closed", is_flag=True, help="Include resolved alerts.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@limit_option
 @json_option
 def list_(closed: bool, limit: int, as_json: bool) -> None:
     """List open and undelivered alerts, newest first.
@@ -35,18 +36,14 @@ def list_(closed: bool, limit: int, as_json: bool) -> None:
     if as_json:
         write_json(found)
     elif found:
-        write_entries(
-            (">id", "since", "alert"),
-            [
-                (
-                    (str(alert["id"]), format_time(alert["opened_at"]), alert["title"]),
-                    [*map(_delivery, alert["deliveries"])] or [_describe_unsent(alert)],
-                )
-                for alert in found
-            ],
-        )
+        write_entries((">id", "since", "alert"), map(_entry, found))
     else:
         write_line("no alerts")
+
+
+def _entry(alert: dict[str, Any]) -> tuple[Sequence[str], Sequence[str]]:
+    cells = (str(alert["id"]), format_time(alert["opened_at"]), alert["title"])
+    return cells, [*map(_delivery, alert["deliveries"])] or [_describe_unsent(alert)]
 
 
 def _describe_unsent(alert: dict[str, Any]) -> str:
@@ -84,27 +81,27 @@ def retry(ids: tuple[int, ...]) -> None:
 @click.option("--for", "seconds", type=DURATION, required=True, help="The duration: 30m, 2h, 1d.")
 @click.option("--reason", required=True, help="The reason, for the audit log.")
 @actor_option
-def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
+def mute(ids: tuple[int, ...], seconds: float, reason: str) -> None:
     """Mute the given alerts, or all alerts, for a time.
 
     Alerts that are still open are sent when the mute ends.
     """
-    _mute(ids, seconds, reason, actor)
+    _mute(ids, seconds, reason)
     write_line(f"{pluralize(len(ids), 'alert') if ids else 'all alerts'} muted")
 
 
 @alerts.command("unmute", epilog=EXIT_CODES)
 @ids_argument
 @actor_option
-def unmute(ids: tuple[int, ...], actor: str) -> None:
+def unmute(ids: tuple[int, ...]) -> None:
     """Unmute the given alerts, or end a service-wide mute."""
-    _mute(ids, 0.0, "ended", actor)
+    _mute(ids, 0.0, "ended")
     write_line(f"{pluralize(len(ids), 'alert') if ids else 'the service'} no longer muted")
 
 
-def _mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
+def _mute(ids: tuple[int, ...], seconds: float, reason: str) -> None:
     try:
-        current_admin(actor).alerting.mute(ids, reason, seconds)
+        current_admin().alerting.mute(ids, reason, seconds)
     except NotFound as error:
         fail(f"{error} To list alerts: celery -A yourapp harness alerts list", NO_MATCH)
 

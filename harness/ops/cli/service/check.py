@@ -14,7 +14,7 @@ from harness.ops.checks.finding import Finding, Severity
 from harness.ops.checks.run import CHECKS, diagnose
 from harness.ops.cli.options import json_option
 from harness.ops.cli.output import echo, pluralize, width, write_json
-from harness.ops.cli.terminal import FAILED, OK, current_harness
+from harness.ops.cli.terminal import FAILED, OK, current_harness, exit_with
 
 _CODES = "Exit codes: 0 success; 1 a guarantee is broken, a server is unreachable or a check crashed; 2 usage error."
 #: A command ends at a backquote or a line end. Its spaces are protected from wrapping.
@@ -50,15 +50,7 @@ _COUNTED = {
 )
 @click.option("--verbose", is_flag=True, help="Also name the checks that have passed.")
 @json_option
-@click.pass_context
-def check(
-    ctx: click.Context,
-    accept: tuple[str, ...],
-    strict: bool,
-    management: str | None,
-    as_json: bool,
-    verbose: bool = False,
-) -> None:
+def check(accept: tuple[str, ...], strict: bool, management: str | None, as_json: bool, verbose: bool) -> None:
     """Check the configuration for unsafe settings.
 
     Inspects the settings, jobs, PostgreSQL and the broker without changing anything. Workers run the cheap checks at
@@ -73,7 +65,7 @@ def check(
         write_json(_json(findings, failed))
     else:
         _write(findings, verbose)
-    ctx.exit(FAILED if failed else OK)
+    exit_with(FAILED if failed else OK)
 
 
 def _json(findings: Sequence[Finding], failed: bool) -> dict[str, Any]:
@@ -84,7 +76,7 @@ def _json(findings: Sequence[Finding], failed: bool) -> dict[str, Any]:
     return {"ok": not failed, "counts": dict(counts), "findings": rows}
 
 
-def _write(findings: Sequence[Finding], verbose: bool = False) -> None:
+def _write(findings: Sequence[Finding], verbose: bool) -> None:
     """Print problems worst first, then summarise the passed and skipped checks."""
     skipped: dict[str, list[str]] = defaultdict(list)
     for finding in findings:
@@ -118,16 +110,10 @@ def _paragraph(finding: Finding) -> None:
 def _wrapped(text: str, indent: str = "") -> None:
     """Print wrapped text, keeping each command on one line."""
     whole = _COMMAND.sub(lambda found: found[0].replace(" ", _GLUE), masked(text))
+    wrapper = textwrap.TextWrapper(width(100), break_on_hyphens=False, break_long_words=False)
+    wrapper.initial_indent = wrapper.subsequent_indent = indent
     for part in whole.splitlines():
-        lines = textwrap.wrap(
-            part,
-            width(100),
-            initial_indent=indent,
-            subsequent_indent=indent,
-            break_on_hyphens=False,
-            break_long_words=False,
-        )
-        echo("\n".join(lines).replace(_GLUE, " "))
+        echo(wrapper.fill(part).replace(_GLUE, " "))
 
 
 def _counted(count: int, word: str) -> str:

@@ -2,6 +2,7 @@
 
 import shlex
 import threading
+from collections.abc import Sequence
 from ipaddress import ip_address
 
 import click
@@ -11,11 +12,10 @@ from harness.ops.cli.options import DURATION, actor_option, choice, json_option
 from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, current_admin, current_harness, fail, os_user
 from harness.ops.console.packages import find_missing
+lazy from harness.ops.access.queries import Token
 lazy from harness.ops.alerts.stand_in import start_stand_in
 lazy from harness.ops.lost_runs import list_reaping_routines
 lazy from harness.ops.routines import start_routines
-
-PORT = 8100
 
 
 @click.group(invoke_without_command=True, epilog=EXIT_CODES)
@@ -23,7 +23,7 @@ PORT = 8100
 @click.option(
     "--port",
     type=click.IntRange(0, 65_535),
-    default=PORT,
+    default=8100,
     show_default=True,
     help="The port to bind; 0 picks a free one.",
 )
@@ -96,7 +96,6 @@ def create(
     all_tenants: bool,
     clearance: int,
     expires: float | None,
-    actor: str,
     as_json: bool,
 ) -> None:
     """Create and print a token for NAME.
@@ -115,7 +114,7 @@ def create(
     if not name.strip():
         raise click.UsageError("NAME is empty. Name the token's owner.")
     scope = None if all_tenants or "platform" in permissions else tenants
-    secret = current_admin(actor).tokens.create(name.strip(), permissions, scope, clearance, expires)
+    secret = current_admin().tokens.create(name.strip(), permissions, scope, clearance, expires)
     if as_json:
         write_json({"name": name, "token": secret})
     else:
@@ -131,28 +130,24 @@ def list_(as_json: bool) -> None:
         names = ("id", "name", "permissions", "tenants", "clearance", "created_at", "expires_at")
         write_json([{name: getattr(each, name) for name in names} for each in tokens])
     elif tokens:
-        write_entries(
-            (">id", "created", ">clearance", "name"),
-            (
-                (
-                    (str(each.id), format_time(each.created_at), str(each.clearance), each.name),
-                    f"permissions: {', '.join(each.permissions)}; tenants: "
-                    + ("all" if each.tenants is None else ", ".join(each.tenants) or "none")
-                    + (f"; until {format_time(each.expires_at)}" if each.expires_at else ""),
-                )
-                for each in tokens
-            ),
-        )
+        write_entries((">id", "created", ">clearance", "name"), map(_entry, tokens))
     else:
         write_line("no tokens")
+
+
+def _entry(token: Token) -> tuple[Sequence[str], str]:
+    cells = (str(token.id), format_time(token.created_at), str(token.clearance), token.name)
+    tenants = "all" if token.tenants is None else ", ".join(token.tenants) or "none"
+    until = f"; until {format_time(token.expires_at)}" if token.expires_at else ""
+    return cells, f"permissions: {', '.join(token.permissions)}; tenants: {tenants}{until}"
 
 
 @token.command("revoke", epilog=EXIT_CODES)
 @click.argument("token_ids", type=int, nargs=-1, required=True, metavar="ID...")
 @actor_option
-def revoke(token_ids: tuple[int, ...], actor: str) -> None:
+def revoke(token_ids: tuple[int, ...]) -> None:
     """Revoke tokens and end their sessions."""
-    revoked = current_admin(actor).tokens.revoke(token_ids)
+    revoked = current_admin().tokens.revoke(token_ids)
     if len(revoked) < len(token_ids):
         missing = ", ".join(str(each) for each in token_ids if each not in revoked)
         fail(f"There is no token {missing}. {pluralize(len(revoked), 'token')} revoked.", NO_MATCH)

@@ -9,7 +9,7 @@ import click
 from harness.brokers.postgresql import is_postgresql
 from harness.ops.cli.options import choice, json_option, reject_options
 from harness.ops.cli.output import echo, write_json
-from harness.ops.cli.terminal import EXIT_CODES, FAILED, OK, PARTIAL, current_harness, fail
+from harness.ops.cli.terminal import EXIT_CODES, FAILED, OK, PARTIAL, current_harness, exit_with, fail
 from harness.runtime import Runtime
 lazy from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 lazy from harness.features.sources.receiver import run_receiver
@@ -110,8 +110,7 @@ def _run_process(run: Callable[[Runtime], object], doing: str, loglevel: str) ->
     help="The address to bind; 0.0.0.0 for all. There is no authentication.",
 )
 @click.option("--openmetrics", is_flag=True, help="Print OpenMetrics. Over HTTP, the client chooses the format.")
-@click.pass_context
-def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) -> None:
+def metrics(port: int | None, host: str, openmetrics: bool) -> None:
     """Print or serve Prometheus metrics.
 
     With --port, serves them until SIGTERM or Ctrl-C. One process per service is enough. Metrics of an unavailable
@@ -131,7 +130,7 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
     service = ServiceMetrics(harness)
     if port is None:
         click.echo(exposition(service, openmetrics=openmetrics), nl=False)
-        ctx.exit(PARTIAL if service.failing else OK)
+        exit_with(PARTIAL if service.failing else OK)
     harness.app.log.setup(loglevel="WARNING", redirect_stdouts=False)
     stop = stop_on_signals()
     try:
@@ -175,7 +174,7 @@ def health(ctx: click.Context, strict: bool, as_json: bool) -> None:
             # On harness://, the workers write the relay's heartbeat.
             is_upkeep = part.name == RELAY and is_postgresql(harness.app.conf)
             echo(f"{'queue upkeep' if is_upkeep else part.name}: {part.text}")
-    ctx.exit(OK if well else FAILED)
+    exit_with(OK if well else FAILED)
 
 
 def _require_tables(harness: Runtime, then: str = "waiting for it") -> None:
