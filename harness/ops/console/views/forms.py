@@ -21,7 +21,7 @@ from harness.maintenance.replay import Result, check_reason
 from harness.ops.access.identity import Permission
 from harness.ops.console.summaries import PROBE, find_edit
 from harness.ops.console.view import ROWS, Notice, Rendering, View
-from harness.ops.console.views import job_list, limits
+from harness.ops.console.views import job_list
 from harness.ops.console.views.editing import build_diff, list_literals, parse_arguments
 from harness.ops.console.views.letters import (
     UNTIL,
@@ -34,6 +34,7 @@ from harness.ops.console.views.letters import (
 )
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.jobs import steer
+from harness.ops.jobs.limits import build_allowance
 from harness.ops.jobs.rescheduling import Rescheduled
 from harness.ops.letters.bulk import MAX_BULK, FewerLeft
 from harness.ops.letters.bulk_operations import check_stamp
@@ -64,7 +65,7 @@ def submit(view: View, form: Form, ids: Sequence[str]) -> str | Notice | Renderi
     handler = HANDLERS.get(f"/{page}/{{id}}" if number else f"/{page}", {}).get(form.get("act", ""))
     if handler is None or len(number) > 18:
         raise NotFound("No such action.")
-    fields = _FIELDS | {"jobs": {"task"}, "limits": limits.FIELDS}.get(page, set())
+    fields = _FIELDS | {"jobs": {"task"}, "limits": {"key", "concurrency", "burst"}}.get(page, set())
     unknown = view.query.keys() - _NAVIGATION - _FILTERS.get(view.path, set())
     unknown |= {name for name in form.keys() - fields if not name.startswith(("argument.", "remove."))}
     if unknown:
@@ -419,6 +420,31 @@ def _drain(view: View, form: Form, ids: Sequence[int]) -> str | Notice:
     return "drained" if is_drained else "undrained"
 
 
+# -- limits ------------------------------------------------------------------------------------------------------------
+
+
+def _limit_target(view: View, form: Form) -> tuple[str, str | None]:
+    name = form.get("name", "")
+    key = form.get("key", "")
+    limit = view.reader.limits.get_definitions().get(name)
+    return name, key if key or (limit is not None and limit.key is not None and form.get("kind") == "keyed") else None
+
+
+def _override(view: View, form: Form, ids: Sequence[int]) -> str:
+    try:
+        rate = form.get("rate", "").strip() or None
+        numbers = build_allowance(_number(form, "concurrency"), rate, _number(form, "burst"))
+        view.reader.limits.override(*_limit_target(view, form), numbers, form.get("reason", ""))
+    except UsageError as error:
+        raise Refused(str(error)) from None  # keeps the form open with its input
+    return "overridden"
+
+
+def _reset(view: View, form: Form, ids: Sequence[int]) -> str:
+    view.reader.limits.reset(*_limit_target(view, form))
+    return "reset"
+
+
 #: Every form action, by page.
 HANDLERS: dict[str, dict[str, Handler]] = {
     "/": {"stop": _stop},
@@ -463,7 +489,7 @@ HANDLERS: dict[str, dict[str, Handler]] = {
         **{f"{action}-all": partial(_steer_all, action) for action in job_list.MAX_SELECTED},
     },
     "/inbox": {"pause": _pause, "resume": _resume},
-    "/limits": {**limits.HANDLERS},
+    "/limits": {"override": _override, "reset": _reset},
     "/workers": {"drain": _drain, "undrain": _drain},
     "/schedule": {"run": _run},
     "/system": {"run": _run},

@@ -12,8 +12,7 @@ from harness.ops.console.summaries import describe_job
 from harness.ops.console.view import Button, Rendering, View
 from harness.ops.console.views.job_list import job_list
 from harness.ops.console.views.letters import UNTIL, describe_step, describe_successor
-from harness.ops.console.views.runs import list_runs
-from harness.ops.console.views.search import find_namesakes, search
+from harness.ops.console.views.search import find_namesakes, list_runs, search
 from harness.ops.console.views.timeline import build_timeline
 from harness.ops.errors import NotFound
 from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow

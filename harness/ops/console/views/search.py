@@ -1,16 +1,21 @@
-"""The search for IDs and arguments, and the page that says that it has found nothing."""
+"""The search for IDs and arguments, the page that says that it has found nothing, and the list of recorded runs."""
 
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from harness.core.durations import format_duration
-from harness.features.history.values import INDEXED_PREFIX
+from harness.features.history.search import SearchRejected
+from harness.features.history.values import INDEXED_PREFIX, RunFilter
+from harness.ops.access.identity import Permission
+from harness.ops.console.format import format_cursor, parse_cursor
 from harness.ops.console.view import ROWS, Rendering, View
-from harness.ops.console.views.letters import build_rows
-from harness.ops.console.views.runs import search_runs
+from harness.ops.console.views.job_list import FINISHED, build_tabs
+from harness.ops.console.views.letters import build_rows, pick
 from harness.ops.console.views.waits import describe_waiting
 from harness.ops.jobs.lookup import TaskLookup
 from harness.ops.jobs.runs import (
+    HISTORY_OFF,
     MAY_HAVE_RUN,
     NO_RECORD,
     SEARCH_SYNTAX,
@@ -19,8 +24,14 @@ from harness.ops.jobs.runs import (
     explain_withheld,
 )
 from harness.ops.jobs.unfinished import UnfinishedTask
+from harness.ops.request import read_past_time
 from harness.schema.tables import PageCursor
 from harness.settings import Settings
+from harness.worker.reporting.queues import get_queue_names
+from harness.worker.reporting.runs import RunOutcome
+
+RUN_FILTERS = ("q", "task", "queue", "worker", "outcome", "tenant", "since", "until")
+PERIODS = (("", "Any time"), ("15m", "Last 15 minutes"), ("1h", "Last hour"), ("1d", "Last 24 hours"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +87,8 @@ def find_results(view: View, lookup: TaskLookup, words: str, batches: tuple[Page
         older=view.link(do="search-all") if left_out and not is_thorough else "",
     )
     if lookup.has_history and not results.skips_runs:
-        return replace(results, **search_runs(view, words, batches))
+        runs, rejection = _find_runs(view, RunFilter(words=words, batches=batches))
+        return replace(results, runs=runs[:ROWS], has_more_runs=len(runs) > ROWS, rejection=rejection)
     return results
 
 
@@ -131,3 +143,67 @@ def _explain_records(settings: Settings) -> dict[str, str]:
         "Other tasks": "A task that is neither a job nor tracked leaves no record of its run.",
         "Not yet started": "A message may have no record while it waits in the broker, or in a worker that holds many.",
     }
+
+
+# -- recorded runs -----------------------------------------------------------------------------------------------------
+
+
+def _find_runs(view: View, which: RunFilter, before: PageCursor | None = None) -> tuple[list[RunRecord], str]:
+    """Return a page of runs and one more, or the reason why the search was rejected."""
+    try:
+        return view.reader.runs.find(which, limit=ROWS + 1, before=before), ""
+    except SearchRejected as error:
+        return [], str(error)
+
+
+def list_runs(view: View) -> Rendering:
+    """List finished runs, newest first."""
+    before = parse_cursor(view.query.get("before") or None, "before")
+    which = _build_filter(view)
+    found, rejection = _find_runs(view, which, before)
+    shown = found[:ROWS]
+    words = view.query.get("q", "")
+    withheld = explain_withheld(view.reader.harness, which.words) if which.words and not shown else ""
+    model = {
+        "tabs": build_tabs(view, FINISHED),
+        "runs": shown,
+        "rejection": rejection,
+        "syntax": f"{SEARCH_SYNTAX} {explain_unrecorded(view.reader.harness.settings)}" if which.words else "",
+        "why": withheld or MAY_HAVE_RUN,
+        "filtered": any(view.query.get(name) for name in RUN_FILTERS),
+        "absence": NO_RECORD if view.reader.harness.settings.history else HISTORY_OFF,
+        "is_off": not view.reader.harness.settings.history,
+        "coverage": view.reader.runs.get_coverage(),
+        "first": view.link(before=None) if before else "",
+        "older": view.link(before=format_cursor(shown[-1].cursor)) if len(found) > ROWS else "",
+        "kept": {name: view.query[name] for name in ("tenant", "until") if view.query.get(name)},
+        "search": {"name": "q", "value": words, "text": "ID or argument" if view.may("view_payload") else "ID"},
+        "picks": _build_picks(view, shown),
+    }
+    return Rendering("runs.html", model, "jobs", is_live=False)  # every refresh would repeat the search
+
+
+def _build_filter(view: View) -> RunFilter:
+    given: dict[str, Any] = {name: view.query.get(name) or None for name in ("task", "queue", "worker", "tenant")}
+    for name in ("since", "until"):
+        if text := view.query.get(name):
+            given[name] = read_past_time(text, name, view.clock.now, view.clock.zone)
+    searched = "words" if view.reader.identity.may(Permission.view_payload) else "job_id"
+    given[searched] = view.query.get("q", "").strip() or None
+    return RunFilter(outcome=view.choice("outcome", RunOutcome), **given)
+
+
+def _build_picks(view: View, shown: list[RunRecord]) -> list[dict[str, Any]]:
+    harness = view.reader.harness
+    queues = view.reader.cached(partial(get_queue_names, harness), "queue names", grace=3600.0)
+    choices = {
+        "task": {name for name in harness.app.tasks if not name.startswith(("celery.", "harness."))},
+        "queue": {*queues, *(run.queue for run in shown)},
+        "worker": {run.worker for run in shown} | {worker["name"] for worker in view.reader.system.workers()},
+    }
+    picks = [
+        pick(view, name, name.capitalize(), [("", f"All {name}s"), *((each, each) for each in sorted(values))])
+        for name, values in choices.items()
+    ]
+    outcomes = [("", "Any outcome"), *((str(each), each.capitalize()) for each in RunOutcome)]
+    return [*picks, pick(view, "outcome", "Outcome", outcomes), pick(view, "since", "Time", list(PERIODS))]
