@@ -6,6 +6,7 @@ from typing import Any
 
 from django.core.management import CommandError
 from django.db import connections
+lazy from sqlalchemy.exc import DBAPIError
 
 from harness.app import Harness
 from harness.contrib.django.project import get_alias, get_harness
@@ -63,8 +64,6 @@ def _holds_only_fences(harness: Harness, using: str) -> bool:
 
 def _migrate_through(harness: Harness, using: str) -> str | None:
     """Migrate with another alias of the harness's database, such as that of its owner. Return what to report."""
-    from sqlalchemy.exc import DBAPIError
-
     alias = get_alias(harness)
     schema = harness.settings.schema_name
     if is_testing() or alias not in connections or connections[alias].vendor != "postgresql":
@@ -90,8 +89,6 @@ def _migrate_through(harness: Harness, using: str) -> str | None:
 
 def _is_same_database(one: Database, other: Database) -> bool:
     """Compare the addresses and, since a server can have several, ask the servers. A replica is another database."""
-    from sqlalchemy.exc import DBAPIError
-
     addresses = {(each.url.host, each.url.port or 5432, each.url.database) for each in (one, other)}
     if len(addresses) == 1 and one.url.database:
         return True

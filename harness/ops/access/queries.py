@@ -15,6 +15,7 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.db.dbapi.direct import DirectSql
+from harness.ops.access.scope import Collaborator
 from harness.schema.tables import Tables
 from harness.store.inbox import seconds
 
@@ -77,9 +78,8 @@ class Tokens:
         )
         return secret
 
-    def find(self, session: Session | DirectSql, service: str, secret: str, *, is_session: bool) -> Token | None:
+    def find(self, sql: DirectSql, service: str, secret: str, *, is_session: bool) -> Token | None:
         """Return the token or session with this secret, or None if it is unknown, expired or revoked."""
-        sql = DirectSql.of(session) if isinstance(session, Session) else session
         row = sql.first_row(self._find, {"service": service, "hash": _hash(secret), "is_session": is_session})
         return None if row is None else Token(*row)
 
@@ -103,24 +103,22 @@ class Tokens:
         session.execute(delete(t).where(t.c.service == service, t.c.session_of.is_not(None), over))
 
 
-class Requests:
-    """The SQL of `console_requests`, which stores responses by idempotency key."""
+class Responses(Collaborator):
+    """The responses to one actor's requests, which `console_requests` stores by idempotency key."""
 
-    def __init__(self, tables: Tables) -> None:
-        self.table = tables.console_requests
-
-    def find(self, session: Session, service: str, actor: str, key: str) -> tuple[bytes, Any] | None:
-        """Return the digest and response stored for this actor and key."""
-        t = self.table
-        query = select(t.c.digest, t.c.answer).where(t.c.service == service, t.c.actor == actor, t.c.key == key)
-        row = session.execute(query).first()
+    def find(self, key: str) -> tuple[bytes, Any] | None:
+        """Return the digest and response stored for this key."""
+        t = self.store.tables.console_requests
+        query = select(t.c.digest, t.c.answer).filter_by(service=self.service, actor=self.actor, key=key)
+        with self.scope.begin() as session:
+            row = session.execute(query).first()
         return None if row is None else (bytes(row.digest), row.answer)
 
-    def keep(self, session: Session, service: str, actor: str, key: str, digest: bytes, answer: Any) -> None:
+    def keep(self, session: Session, key: str, digest: bytes, answer: Any) -> None:
         """Store a response in its action's transaction. Raises IntegrityError if the key is taken."""
-        t = self.table
-        session.execute(delete(t).where(t.c.service == service, t.c.created_at < func.now() - seconds(KEPT)))
-        session.execute(insert(t).values(service=service, actor=actor, key=key, digest=digest, answer=answer))
+        t = self.store.tables.console_requests
+        session.execute(delete(t).where(t.c.service == self.service, t.c.created_at < func.now() - seconds(KEPT)))
+        session.execute(insert(t).values(service=self.service, actor=self.actor, key=key, digest=digest, answer=answer))
 
 
 def _hash(secret: str) -> bytes:

@@ -184,7 +184,7 @@ class Access:
         with self._lock.get():
             if len(self._failures) > 10_000:
                 self._failures.clear()
-            failures = self._failures[_host(request)]
+            failures = self._failures[request.client.host if request.client else ""]
             while failures and failures[0] < now - THROTTLE_WINDOW:
                 failures.popleft()
             if len(failures) >= MAX_INVALID:
@@ -218,10 +218,6 @@ def _read_utf8(header: str) -> str:
 
 async def _await(found: Any) -> Any:
     return await found
-
-
-def _host(request: Request) -> str:
-    return request.client.host if request.client else ""
 
 
 def _identity(token: Token) -> Identity:
@@ -279,9 +275,7 @@ router = APIRouter(include_in_schema=False)
 def show_sign_in(request: Request, link: str = "", back: str = "") -> Response:
     """Show the sign-in form, or follow a one-time link."""
     if not link:
-        root = get_root(request)
-        text = "Enter your access token."
-        return HTMLResponse(plain_page(root, "Sign in", text, back=back))
+        return HTMLResponse(plain_page(get_root(request), "Sign in", "Enter your access token.", back=back))
     access: Access = request.app.state.access
     return _with_session(request, access.follow(request, link), back)
 

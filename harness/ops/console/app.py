@@ -142,9 +142,8 @@ def handle_error(request: Request, error: Exception) -> Response:
                 return RedirectResponse(_build_sign_in_url(request), status_code=303)
             return error_response(request, 401, "Invalid token", str(error), {"WWW-Authenticate": "Bearer"})
         case access.TooManyAttempts():
-            return error_response(
-                request, 429, "Too many attempts", str(error), {"Retry-After": str(int(access.THROTTLE_WINDOW))}
-            )
+            headers = {"Retry-After": str(int(access.THROTTLE_WINDOW))}
+            return error_response(request, 429, "Too many attempts", str(error), headers)
         case access.CrossSite():
             return error_response(request, 403, "Cross-site request rejected", "Nothing was done.")
         case Forbidden():
@@ -153,7 +152,7 @@ def handle_error(request: Request, error: Exception) -> Response:
             return error_response(request, 404, "Part of a workflow", str(error))
         case QueueUnsearched():
             return error_response(request, 503, "Queues not searched", str(error), {"Retry-After": str(RETRY_AFTER)})
-        case NotFound() | NoSuchDeadLetter():
+        case NotFound() | NoSuchDeadLetter() | HTTPException(status_code=404):
             return error_response(request, 404, "Not found", "It does not exist, or you do not have access to it.")
         case InvalidPayload():
             return error_response(request, 422, "Invalid arguments", error.message, errors=error.errors)
@@ -178,8 +177,6 @@ def handle_error(request: Request, error: Exception) -> Response:
             errors = [{"where": list(each["loc"]), "what": each["msg"]} for each in error.errors()]
             return error_response(request, 422, "Invalid request", "See errors.", errors=errors)
         case HTTPException():
-            if error.status_code == 404:
-                return error_response(request, 404, "Not found", "It does not exist, or you do not have access to it.")
             return error_response(request, error.status_code, str(error.detail), "", error.headers)
     return error_response(request, 422, "Invalid request", str(error))
 
@@ -205,13 +202,7 @@ def error_response(
         body = {"type": "about:blank", "title": title, "status": status, "detail": detail, **more}
         return JSONResponse(body, status, headers, media_type="application/problem+json")
     again = RETRY_AFTER if status == 503 and request.method == "GET" else 0
-    page = plain_page(
-        access.get_root(request),
-        title,
-        detail,
-        again=again,
-        way_out=_choose_way_out(request),
-    )
+    page = plain_page(access.get_root(request), title, detail, again=again, way_out=_choose_way_out(request))
     return HTMLResponse(page, status, headers)
 
 

@@ -19,22 +19,19 @@ from starlette.routing import compile_path
 
 from harness.core.errors import InvalidPayload, Refused, UsageError
 from harness.core.text import clean
-from harness.ops.access.queries import Requests
+from harness.ops.access.queries import Responses
 from harness.ops.admin import Admin
 from harness.ops.console.access import SCRIPT_HEADER, CurrentAdmin, find_return_url, get_root
 from harness.ops.console.format import TimeFormatter, parse_zone
 from harness.ops.console.view import HTMLResponse, Notice, Rendering, View
 from harness.ops.console.views import forms, inbox, jobs, letters, limits, overview, system, trends, workers
 from harness.ops.errors import NotFound
+from harness.ops.request import parse_number
 
 router = APIRouter(include_in_schema=False)
 STATIC = Path(__file__).parent / "static"
 #: The files that a page loads, by their name; nothing else is served.
-FILES = {
-    "console.css": "text/css",
-    "console.js": "text/javascript",
-    "icon.svg": "image/svg+xml",
-}
+FILES = {"console.css": "text/css", "console.js": "text/javascript", "icon.svg": "image/svg+xml"}
 #: Maximum number of audited reads that are remembered for one page.
 MAX_AUDITED = 2000
 #: Lifetime of preference cookies, in seconds.
@@ -56,9 +53,8 @@ def shortcuts(view: View) -> Rendering:
     return Rendering("shortcuts.html", {"keys": KEYS}, is_live=False)
 
 
-Page = Callable[..., Rendering]
 #: Pages by path. An ID in the path is passed to the function.
-PAGES: dict[str, Page] = {
+PAGES: dict[str, Callable[..., Rendering]] = {
     "/": overview.overview,
     "/causes": letters.causes,
     "/causes/{number:int}": letters.cause,
@@ -78,13 +74,13 @@ PAGES: dict[str, Page] = {
 PATTERNS = {compile_path(path)[0]: page for path, page in PAGES.items()}
 
 
-def page_at(path: str) -> Callable[[View], Rendering]:
-    """Return the page function for a path. Raises NotFound."""
+def build_page(view: View) -> Rendering:
+    """Call the function of a view's page. Raises NotFound."""
     for pattern, page in PATTERNS.items():
-        if match := pattern.match(path):
-            numbers = [int(number) for number in match.groups() if len(number) < 19]
-            if len(numbers) == len(match.groups()):
-                return lambda view: page(view, *numbers)
+        if match := pattern.match(view.path):
+            ids = [parse_number(text) for text in match.groups()]
+            if None not in ids:
+                return page(view, *ids)
     raise NotFound("No such page.")
 
 
@@ -114,7 +110,7 @@ def show(request: Request, reader: CurrentAdmin) -> Response:
     view.notice = _find_notice(view)
     audited = request.app.state.access.get_audited(reader.identity, view.here.url)
     reader.audited = set(audited) if view.is_refresh else set()
-    shown = page_at(view.path)(view)
+    shown = build_page(view)
     audited |= reader.audited  # only now have their entries committed
     if len(audited) > MAX_AUDITED:
         audited.clear()
@@ -182,7 +178,7 @@ def submit(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
         view.notice = forms.rejection(view, error)
         view.given = given
         view.query = {**view.query, "do": given.get("act", "").replace("review", "change")}  # keep the form open
-        shown = page_at(view.path)(view)
+        shown = build_page(view)
         return HTMLResponse(view.render(replace(shown, is_live=shown.is_live and not view.chosen)), 409)
     if isinstance(done, Rendering):  # no address leads to it
         return HTMLResponse(view.render(replace(done, is_live=False)))
@@ -195,7 +191,7 @@ def submit(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
         result = {name: number} if number else {"told": done}
     if once:
         with suppress(IntegrityError), reader.begin() as session:
-            reader.store.get(Requests).keep(session, reader.service, reader.identity.name, once, b"", result)
+            Responses(reader).keep(session, once, b"", result)
     return _redirect(view, result)
 
 
@@ -205,10 +201,7 @@ def _redirect(view: View, result: dict[str, Any]) -> Response:
 
 def _find_result(reader: Admin, once: str) -> dict[str, Any] | None:
     """Return the result of the form with this token, if it was submitted."""
-    if not once:
-        return None
-    with reader.begin() as session:
-        found = reader.store.get(Requests).find(session, reader.service, reader.identity.name, once)
+    found = Responses(reader).find(once) if once else None
     return None if found is None else dict(found[1])
 
 

@@ -295,9 +295,7 @@ def get_letter_status(
         text = Markup("{} edited it {}: {}").format(edit["actor"], _when(edit["at"], clock), edit["reason"])
         return StatusLabel("Replaced", INK, rest=text)
     if row.status == "discarded":
-        who = letter.reviewer
-        when = _when(row.resolved_at, clock)
-        text = Markup("By {} {}: {}").format(who, when, letter.discard_reason)
+        text = Markup("By {} {}: {}").format(letter.reviewer, _when(row.resolved_at, clock), letter.discard_reason)
         return StatusLabel("Discarded", INK, rest=text)
     if row.resolved_at is not None:
         if letter.lineage and letter.lineage[-1].get("event") == "superseded":
@@ -363,13 +361,7 @@ def summarize_letter(letter: Details, *, atomic: bool = True) -> FailureSummary:
     if row.attempts > 1:
         what = what.replace("Each of its attempts", f"Each of its {row.attempts} attempts")
     if row.resolved_at is not None:
-        then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once." if atomic else "It succeeded."
-        then = _CONFIRMED if is_confirmed(letter.lineage) else then
-        then = "It will not run." if row.status == "discarded" else then
-        then = "A new job with the edited arguments stands in for it." if find_edit(letter) else then
-        then = _WITHDRAWN if is_withdrawn(row.error_type, letter.lineage) else then
-        then = _COMPLETED if has_completed(letter.lineage) else then
-        return FailureSummary(what, then, "Nothing.", "Nothing to replay", INK, ".")
+        return FailureSummary(what, _describe_closed(letter, atomic=atomic), "Nothing.", "Nothing to replay", INK, ".")
     if letter.fence == "done":
         then = "It has taken effect, once."
         is_callback = reason is Reason.outcome_unknown and letter.advice.safe.startswith("Yes")
@@ -383,6 +375,23 @@ def summarize_letter(letter: Details, *, atomic: bool = True) -> FailureSummary:
         then += " The jobs behind it resume when it succeeds or is discarded."
     more = letter.advice.more.replace(get_replay_warning(row.consumer, atomic=atomic), "").strip()
     return FailureSummary(what, then, name_fields(f"{letter.advice.do} {more}".strip()), safe, colour, rest)
+
+
+def _describe_closed(letter: Details, *, atomic: bool) -> str:
+    row = letter.row
+    if has_completed(letter.lineage):
+        return _COMPLETED
+    if is_withdrawn(row.error_type, letter.lineage):
+        return _WITHDRAWN
+    if find_edit(letter):
+        return "A new job with the edited arguments stands in for it."
+    if row.status == "discarded":
+        return "It will not run."
+    if is_confirmed(letter.lineage):
+        return _CONFIRMED
+    if is_tracked(row.consumer):
+        return _PUBLISHED
+    return "It took effect exactly once." if atomic else "It succeeded."
 
 
 def get_external_key(letter: Details) -> str | None:

@@ -169,6 +169,10 @@ class View:
         """Return a numeric query parameter, or None."""
         return parse_number(self.query.get(name, ""))
 
+    def filters(self, *names: str) -> dict[str, str]:
+        """Return those of these query parameters that have a value."""
+        return {name: self.query[name] for name in names if self.query.get(name)}
+
     def choice[Choice: str](self, name: str, choices: Iterable[Choice]) -> Choice | None:
         """Return the choice that a query parameter names, or None if it is empty. Raises InvalidRequest."""
         return read_choice(text, name, choices) if (text := self.query.get(name)) else None

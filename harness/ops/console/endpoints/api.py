@@ -29,10 +29,10 @@ from harness.failures.failure import Reason
 from harness.failures.reasons import STALL_WARNING
 from harness.maintenance.replay import Result
 from harness.ops.access.identity import Permission
-from harness.ops.access.queries import Requests
+from harness.ops.access.queries import Responses
 from harness.ops.admin import Admin
 from harness.ops.console.access import CurrentAdmin
-from harness.ops.console.format import format_cursor, parse_cursor
+from harness.ops.console.format import MAX_BODY_LENGTH, format_cursor, parse_cursor
 from harness.ops.console.summaries import name_keys
 from harness.ops.console.view import JSONResponse
 from harness.ops.console.views.system import run_checks
@@ -64,6 +64,8 @@ def _parse_time(value: Any) -> Any:
 When = Annotated[AwareDatetime, BeforeValidator(_parse_time), AfterValidator(_utc)]
 ANY_CASE = BeforeValidator(lambda value: value.lower() if isinstance(value, str) else value)
 Text = Annotated[str, AfterValidator(partial(read_text, name="It", may_be_empty=True)), Field(max_length=1000)]
+FilledText = Annotated[Text, Field(min_length=1)]
+ReplayCount = Annotated[int, Field(ge=0, lt=2**31)]
 Id = Annotated[int, Field(ge=1, lt=2**63)]
 DeadLetterId = Annotated[int, Path(ge=1, lt=2**63, description="The dead letter's ID.")]
 Limit = Annotated[int, Query(ge=1, le=200, description="Maximum number of results.")]
@@ -106,9 +108,6 @@ router = APIRouter(prefix="/api/v1", responses=ERRORS)
 
 # -- responses --------------------------------------------------------------------------------------------------------
 
-#: Bytes of a message's body that are shown as text.
-MAX_BODY_LENGTH = 20_000
-
 
 @dataclass(frozen=True, slots=True)
 class MessageView:
@@ -124,10 +123,9 @@ class MessageView:
 
     @classmethod
     def of(cls, message: Message) -> MessageView:
+        is_cut = len(message.body) > MAX_BODY_LENGTH
         try:
-            text = message.body[:MAX_BODY_LENGTH].decode(
-                "utf-8", "ignore" if message.body[MAX_BODY_LENGTH:] else "strict"
-            )
+            text = message.body[:MAX_BODY_LENGTH].decode("utf-8", "ignore" if is_cut else "strict")
         except UnicodeDecodeError:
             text = None
         headers = jsonable(message.headers)
@@ -322,12 +320,7 @@ JobQuery = Annotated[JobFilter, Depends(build_job_filter)]
 
 @router.get("/inbox", summary="List waiting jobs, next due first")
 def list_inbox(
-    request: Request,
-    response: Response,
-    admin: CurrentAdmin,
-    which: JobQuery,
-    limit: Limit = 50,
-    after: After = None,
+    request: Request, response: Response, admin: CurrentAdmin, which: JobQuery, limit: Limit = 50, after: After = None
 ) -> list[dict[str, Any]]:
     """Includes retries, replays, scheduled and held jobs, and the outbox. `kind` is what each waits for."""
     rows = admin.jobs.find(which, limit=limit + 1, after=parse_cursor(after))
@@ -392,7 +385,7 @@ class IdempotentCall:
     """Execute an action once per actor and `Idempotency-Key`, or unconditionally without a key."""
 
     def __init__(self, admin: Admin, key: str | None, digest: bytes) -> None:
-        self.admin = admin
+        self.responses = Responses(admin)
         self.key = key
         self.digest = digest
         # Tokens of different tenants can have the same name.
@@ -404,7 +397,9 @@ class IdempotentCall:
             return kept
 
         def keep(session: Session, result: Any) -> None:
-            self.keep(session, {"status": status, "body": build_body(result), "tenants": self.tenants})
+            if self.key is not None:
+                response = {"status": status, "body": build_body(result), "tenants": self.tenants}
+                self.responses.keep(session, self.key, self.digest, response)
 
         try:
             result = call(then=keep)
@@ -414,23 +409,13 @@ class IdempotentCall:
             raise
         return JSONResponse(build_body(result), status)
 
-    def keep(self, session: Session, response: dict[str, Any]) -> None:
-        """Store the response in the action's transaction."""
-        if self.key is not None:
-            admin = self.admin
-            admin.store.get(Requests).keep(session, admin.service, admin.identity.name, self.key, self.digest, response)
-
     def _kept(self) -> Response | None:
-        if self.key is None:
+        if self.key is None or (found := self.responses.find(self.key)) is None:
             return None
-        admin = self.admin
-        with admin.begin() as session:
-            found = admin.store.get(Requests).find(session, admin.service, admin.identity.name, self.key)
-        if found is None:
-            return None
-        if found[0] != self.digest or found[1].get("tenants", self.tenants) != self.tenants:
+        digest, response = found
+        if digest != self.digest or response.get("tenants", self.tenants) != self.tenants:
             raise InvalidRequest("This Idempotency-Key was used for another request. Use a new key for each action.")
-        return JSONResponse(found[1]["body"], found[1]["status"])
+        return JSONResponse(response["body"], response["status"])
 
 
 async def once(
@@ -482,11 +467,11 @@ class Replay(Body):
 
     note: Text | None = None
     to_task: Text | None = None
-    to_queue: Annotated[Text, Field(min_length=1)] | None = None
+    to_queue: FilledText | None = None
     rerun_finished: bool = False
     no_effect: bool = False
     current_limits: bool = False
-    seen: Annotated[int, Field(ge=0, lt=2**31)] | None = None
+    seen: ReplayCount | None = None
 
 
 class Edit(Body):
@@ -497,8 +482,8 @@ class Edit(Body):
 
     arguments: dict[str, Any]
     literal: list[Text] = []
-    note: Annotated[Text, Field(min_length=1)]
-    seen: Annotated[int, Field(ge=0, lt=2**31)] | None = None
+    note: FilledText
+    seen: ReplayCount | None = None
 
 
 class Edited(BaseModel):
@@ -547,8 +532,8 @@ def edit_dead_letter(
 class Discard(Body):
     """`note` gives the reason, for the audit log."""
 
-    note: Annotated[Text, Field(min_length=1)]
-    seen: Annotated[int, Field(ge=0, lt=2**31)] | None = None
+    note: FilledText
+    seen: ReplayCount | None = None
 
 
 class Acted(BaseModel):

@@ -19,6 +19,7 @@ from harness.ops.console.endpoints.api import (
     ERRORS,
     After,
     Body,
+    FilledText,
     Idempotent,
     JobQuery,
     Limit,
@@ -69,7 +70,7 @@ class PauseThis(Body):
 
     what: Annotated[What, ANY_CASE]
     name: Annotated[Text, Field(min_length=1, max_length=500)]
-    note: Annotated[Text, Field(min_length=1)]
+    note: FilledText
     until: When | None = None
     rate: Annotated[float, Field(gt=0, lt=1e6, allow_inf_nan=False)] | None = None
 
@@ -288,9 +289,8 @@ def pause_this(admin: CurrentAdmin, execute: Idempotent, given: PauseThis) -> Re
 @router.post("/pauses/resume", summary="End a pause", response_model=Pause)
 def resume_this(admin: CurrentAdmin, execute: Idempotent, given: ResumeThis) -> Response:
     """Held jobs are released at `rate` per second."""
-    return execute(
-        partial(admin.pausing.resume, given.what, given.name, given.note, rate=given.rate), jsonable_encoder, 200
-    )
+    call = partial(admin.pausing.resume, given.what, given.name, given.note, rate=given.rate)
+    return execute(call, jsonable_encoder, 200)
 
 
 @router.post("/schedule/run", summary="Run an entry of beat's schedule now", response_model=Changed)
@@ -311,7 +311,7 @@ class ResetKey(Body):
 class OverrideKey(ResetKey):
     """Numbers that are not given come from the limit's definition. `rate` is a string such as `10/s`."""
 
-    note: Annotated[Text, Field(min_length=1)]
+    note: FilledText
     concurrency: Annotated[int, Field(strict=True)] | None = None
     rate: Text | None = None
     burst: Annotated[int, Field(strict=True)] | None = None

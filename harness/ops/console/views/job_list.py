@@ -56,14 +56,13 @@ class PendingAction:
 def job_list(view: View) -> Rendering:
     """List the jobs in one state."""
     state = _get_state(view)
-    query = {name: view.query[name] for name in FILTERS if view.query.get(name)}
     model: dict[str, Any] = {
         "state": state,
         "has_broker": not is_postgresql(view.reader.harness.app.conf),
         "heading": "Figures by task" if state == TASKS else f"{state.capitalize()} {view.noun}s",
         "lead": _LEADS[state],
         "tabs": build_tabs(view, state),
-        "filtered": bool(query),
+        "filtered": bool(view.filters(*FILTERS)),
         "clear": build_url(view.here.path, state=state),
     }
     if state == TASKS:
@@ -215,7 +214,7 @@ def _build_filters(view: View, state: str, lists_tenants: bool) -> dict[str, Any
         choices = [(str(kind), LABELS[kind].name) for kind in kinds]
         picks.append(pick(view, "for", "Waits for", [("", "Any reason"), *choices]))
     return {
-        "kept": {"state": state} | ({"lease": view.query["lease"]} if view.query.get("lease") else {}),
+        "kept": {"state": state} | view.filters("lease"),
         "search": {"name": "tenant", "value": view.query.get("tenant", ""), "text": "Tenant"} if has_tenants else None,
         "has_tenants": has_tenants,
         "picks": picks,

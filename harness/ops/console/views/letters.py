@@ -86,7 +86,7 @@ def causes(view: View) -> Rendering:
     shown = found[:ROWS]
     more = len(found) > ROWS
     bars = view.causes.bars(shown)
-    filtered = any(view.query.get(name) for name in ("job", "reason", "tenant", "q", "since"))
+    filtered = bool(view.filters("job", "reason", "tenant", "q", "since"))
     total = sum(cause.open for cause in shown)
     plus = " or more" if more or offset else ""
     heading = f"{pluralize(total, 'dead letter')}{plus}, {pluralize(len(shown), 'cause')}"
@@ -147,7 +147,7 @@ def letters(view: View) -> Rendering:
     closed = view.query.get("which") == "closed"
     which = matching(view)
     page = _find_page(view, which, ROWS)
-    filtered = any(view.query.get(name) for name in ("job", "reason", "correlation", "since", "tenant", "q", "cause"))
+    filtered = bool(view.filters("job", "reason", "correlation", "since", "tenant", "q", "cause"))
     choose = not closed and (view.may("replay") or view.may("discard"))
     # Only the bulk form has the checkbox that confirms the replay of swallowed errors.
     needs_bulk = page.truncated or page.total > len(page.rows) or which.reason is Reason.swallowed
@@ -156,18 +156,18 @@ def letters(view: View) -> Rendering:
     of = f" of {job}" if job else f" with the correlation ID {correlation}" if correlation else ""
     of += " with this cause" if which.fingerprint is not None else ""
     queues = _find_queues(view, page.rows)
+    ids = [row.id for row in page.rows]
+    reasons = {row.reason for row in page.rows}
     model = {
         "heading": (count[0].upper() + count[1:] + of) if page.rows else "No dead letter matches",
         "lead": "Newest first. Select rows to replay or discard them." if page.rows else "",
         "letters": build_rows(view, page.rows, by_error=True),
         "asked": asked,
-        "warning": view.reader.letters.get_replay_warning([row.id for row in page.rows]),
+        "warning": view.reader.letters.get_replay_warning(ids),
         "queues": queues,
-        "can_redirect": view.may("edit") and _is_misrouted(queues, {row.reason for row in page.rows}),
+        "can_redirect": view.may("edit") and _is_misrouted(queues, reasons),
         "cause_id": view.number("cause"),
-        "clears_limits": _offer_current_limits(
-            view.reader, {row.reason for row in page.rows}, [row.id for row in page.rows]
-        ),
+        "clears_limits": _offer_current_limits(view.reader, reasons, ids),
         "errors": view.reader.letters.distinct_errors([*asked]) if asked else [],
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
@@ -198,9 +198,8 @@ def _all(view: View) -> dict[str, Any]:
     count = number(found["count"])
     whole = "The oldest" if found["count"] == MAX_BULK else "All"
     buttons = [Button("replay-all", f"Replay {count}…", asks=True)] if view.may("replay") else []
-    buttons += (
-        [Button("discard-all", f"Discard {count}…", asks=True, apart=bool(buttons))] if view.may("discard") else []
-    )
+    if view.may("discard"):
+        buttons.append(Button("discard-all", f"Discard {count}…", asks=True, apart=bool(buttons)))
     return found | {
         "label": f"{whole} {count} that match",
         "acts": buttons if found["count"] else [],
@@ -304,15 +303,14 @@ def _empty_message(view: View, what: str) -> str:
     if words := view.query.get("q"):
         where = "latest error" if what == "cause" else "error"
         return f"No {what} in this list has “{truncate(words, 80)}” in its {where}."
-    if any(view.query.get(name) for name in ("job", "reason", "tenant", "since", "correlation")):
+    if view.filters("job", "reason", "tenant", "since", "correlation"):
         return f"No {what} matches the filter."
     return f"No open {what}s{'' if view.reader.sees_everything else ' are visible to you'}."
 
 
 def _build_list_controls(view: View, here: str, filtered: bool) -> dict[str, Any]:
     """Build the tabs and the filter form, preserving the selection."""
-    names = ("job", "reason", "tenant", "since", "q")
-    query = {name: view.query[name] for name in names if view.query.get(name)}
+    query = view.filters("job", "reason", "tenant", "since", "q")
     tabs = (
         ("causes", "By cause", build_url("/causes", query)),
         ("letters", "All", build_url("/dead-letters", query)),
@@ -321,8 +319,8 @@ def _build_list_controls(view: View, here: str, filtered: bool) -> dict[str, Any
     )
     jobs, tenants, _ = view.causes.names()
     since = [("", "Any time"), *SINCE.items()]
-    kept = {"which": view.query["which"]} if view.query.get("which") else {}
-    cause_id = {"cause": view.query["cause"]} if view.query.get("cause") and here == "letters" else {}
+    kept = view.filters("which")
+    cause_id = view.filters("cause") if here == "letters" else {}
     return {
         "tabs": [{"text": text, "href": href, "here": name == here} for name, text, href in tabs],
         "kept": kept | cause_id,
@@ -557,16 +555,14 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
     buttons = get_letter_buttons(view, found, summary.is_safe, is_misrouted=_is_misrouted(queues, {row.reason}))
     retry = RetryReader(view.reader).of_letters({row.id: [row.id]}).get(row.id) if found.in_inbox else None
     model = {
-        "letter": _LetterFields(found),
+        "letter": row,
+        "details": found,
         "cause": cause,
         "error": name_error(row),
         "status": get_letter_status(found, view.clock, behind, cause, retry),
         "summary": summary,
         "key": get_external_key(found),
-        "in_doubt": row.reason in CHECK_BEFORE_REPLAY
-        and row.resolved_at is None
-        and not found.in_inbox
-        and found.fence != "done",
+        "in_doubt": row.reason in CHECK_BEFORE_REPLAY and found.fence != "done",
         "acts": buttons,
         "do": view.asks(buttons),
         "permission_hint": permission_hint(view, "replay") if row.resolved_at is None else "",
@@ -575,7 +571,6 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "successor": describe_successor(view, found),
         "diff": diff,
         "fields": build_fields(view.reader.letters.form(row.id), view.given) if view.asks(buttons) == "change" else [],
-        "can_read": found.message is not None,
         "attached": find_attachments(found.message) if found.message else [],
         "frames": application_frames(found.traceback),
         "worker": failures[-1].get("worker") if failures else None,
@@ -595,22 +590,8 @@ def describe_successor(view: View, found: Details) -> dict[str, str] | None:
 
 def _behind(view: View, letter_id: int) -> int:
     """Count the jobs that a dead letter blocks."""
-    return next(
-        (key["waiting"] for key in view.reader.jobs.blocked_keys(limit=MAX_COUNT) if key["letter_id"] == letter_id), 0
-    )
-
-
-class _LetterFields:
-    """A dead letter with the fields of its row and of its details."""
-
-    def __init__(self, found: Details) -> None:
-        self._found = found
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "payload":
-            return self._found.row.arguments
-        found = self._found
-        return getattr(found if name in Details.__dataclass_fields__ else found.row, name)
+    keys = view.reader.jobs.blocked_keys(limit=MAX_COUNT)
+    return next((key["waiting"] for key in keys if key["letter_id"] == letter_id), 0)
 
 
 def get_letter_buttons(view: View, found: Details, safe: bool, *, is_misrouted: bool = False) -> list[Button]:

@@ -1,7 +1,7 @@
 """The overview page, and the process list that it shares with the system page."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import groupby
 from typing import Any
@@ -102,9 +102,9 @@ def overview(view: View) -> Rendering:
         "now": now,
         "later": later,
         "process_list": process_list,
+        "activity": activity,
         "tallest": max((count for item in (*now, *later) for count in item.bars), default=0),
     }
-    model["activity"] = activity
     recent = [act for act in view.reader.bulk.find(limit=10) if view.clock.age(act.created_at) < DAY]
     model["replays"] = replays = [act for act in recent if act.action == "replay"]
     named = {act.cause_id for act in replays} - {None}
@@ -139,7 +139,7 @@ def _stall_causes(view: View, alerts: Mapping[str, Any]) -> list[Item]:
             do = "Add workers, or look for long-running tasks."
         else:
             continue
-        status = StatusLabel(word, "red", _since(view.clock.mark(alert["opened_at"])))
+        status = StatusLabel(word, "red", _since(view, alert["opened_at"]))
         items.append(Item(f"alert-{alert['id']}", status, alert["title"], href, do=do))
     return items
 
@@ -224,7 +224,7 @@ def _missed_problems(view: View) -> list[Item]:
     """Report the overdue entries of the beat schedule in one row, since they often share a cause."""
     if not (entries := view.reader.alerting.find_missed()):
         return []
-    since = _since(view.clock.mark(min(entry.missed_at for entry in entries if entry.missed_at)))
+    since = _since(view, min(entry.missed_at for entry in entries if entry.missed_at))
     title = f"{pluralize(len(entries), 'periodic task')} {'is' if len(entries) == 1 else 'are'} overdue"
     names = truncate("; ".join(f"{entry.name}, {entry.schedule}" for entry in entries), 200)
     do = "Check that beat is running, that a worker consumes the queue, and that the task does not fail."
@@ -237,7 +237,7 @@ def _publishing_problems(view: View) -> list[Item]:
         return []
     items = []
     for index, (group, example) in enumerate(_add_examples(view, view.reader.jobs.count_by_task(Wait.broker))):
-        status = StatusLabel("Not sent", "red", _since(view.clock.mark(group.since)))
+        status = StatusLabel("Not sent", "red", _since(view, group.since))
         title = f"{group.task} cannot be published"
         do = f"Check the broker and its queue {group.queue}. The relay keeps trying."
         item = Item(f"broker-{index}", status, title, _link_to(group), first_line(example.get("relay_error")), do)
@@ -253,7 +253,7 @@ def _retry_problems(view: View) -> list[Item]:
     groups = [group for group in view.reader.jobs.count_retries() if group.jobs >= MANY_RETRIES]
     items = []
     for index, (group, example) in enumerate(_add_examples(view, groups)):
-        status = StatusLabel("Retrying", "red", _since(view.clock.mark(group.since)))
+        status = StatusLabel("Retrying", "red", _since(view, group.since))
         title = f"{group.task} is failing and being retried"
         do = "Fix the cause, or pause the task before its attempts run out."
         item = Item(f"attempt-{index}", status, title, _link_to(group), first_line(get_error(example)), do)
@@ -281,12 +281,11 @@ def _link_to(group: Any) -> str:
 
 
 def _pauses(view: View) -> list[Item]:
-    items = []
-    if pauses := view.reader.pausing.find():
-        names = truncate(", ".join(f"{each.what} {each.name}" for each in pauses), 200)
-        title = pluralize(len(pauses), "active pause")
-        items.append(Item("paused", StatusLabel("Paused", "amber"), title, "/inbox", names, urgent=False))
-    return items
+    if not (pauses := view.reader.pausing.find()):
+        return []
+    names = truncate(", ".join(f"{each.what} {each.name}" for each in pauses), 200)
+    title = pluralize(len(pauses), "active pause")
+    return [Item("paused", StatusLabel("Paused", "amber"), title, "/inbox", names, urgent=False)]
 
 
 def _is_urgent(view: View, cause: Cause) -> bool:
@@ -355,25 +354,14 @@ def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]], last:
     jobs = list(dict.fromkeys(cause.task for cause in quiet))
     names = ", ".join(jobs[:3]) + (f" and {pluralize(len(jobs) - 3, 'other task')}" if len(jobs) > 3 else "")
     together = [sum(each) for each in zip(*(bars.get(cause.id, []) for cause in quiet), strict=False)]
-    since = view.clock.mark(newest.died_at)
-    return [
-        Item(
-            "quiet",
-            StatusLabel("Quiet", "", brief=_since(since)),
-            f"{'At least ' * is_capped}{pluralize(len(quiet), 'cause')} with no recent failures",
-            "/causes",
-            f"{names}.",
-            bars=together,
-            count=sum(cause.open for cause in quiet),
-            urgent=False,
-            is_capped=is_capped,
-            unit=DEAD_LETTER,
-        )
-    ]
+    status = StatusLabel("Quiet", "", _since(view, newest.died_at))
+    title = f"{'At least ' * is_capped}{pluralize(len(quiet), 'cause')} with no recent failures"
+    item = Item("quiet", status, title, "/causes", f"{names}.", bars=together, urgent=False)
+    return [replace(item, count=sum(cause.open for cause in quiet), is_capped=is_capped, unit=DEAD_LETTER)]
 
 
-def _since(mark: str) -> str:
-    return Markup("since {}").format(mark)
+def _since(view: View, at: datetime | None) -> str:
+    return Markup("since {}").format(view.clock.mark(at))
 
 
 def _blocked(view: View) -> list[Item]:
@@ -387,18 +375,12 @@ def _blocked(view: View) -> list[Item]:
     title = "1 ordering key is blocked by a dead letter"
     if len(keys) > 1:
         title = f"{len(keys)}{'+' * (len(keys) == MAX_KEYS)} ordering keys are blocked by dead letters"
-    return [
-        Item(
-            "blocked",
-            StatusLabel("Blocked", "red", _since(view.clock.mark(longest["since"]))),
-            title,
-            "/inbox",
-            f"Oldest is {name}: {first_line(rows[0].error_message) or longest['task'] if rows else longest['task']}",
-            "Replay or discard the dead letter to release the jobs behind it.",
-            count=behind,
-            is_capped=len(keys) == MAX_KEYS or any(key["waiting"] >= MAX_COUNTED for key in keys),
-        )
-    ]
+    status = StatusLabel("Blocked", "red", _since(view, longest["since"]))
+    error = first_line(rows[0].error_message) if rows else ""
+    detail = f"Oldest is {name}: {error or longest['task']}"
+    do = "Replay or discard the dead letter to release the jobs behind it."
+    is_capped = len(keys) == MAX_KEYS or any(key["waiting"] >= MAX_COUNTED for key in keys)
+    return [Item("blocked", status, title, "/inbox", detail, do, count=behind, is_capped=is_capped)]
 
 
 def _overdue(view: View) -> list[Item]:
@@ -411,19 +393,9 @@ def _overdue(view: View) -> list[Item]:
     if is_postgresql(view.reader.harness.app.conf):
         title = title.replace("published", "started")
         detail, do = "No worker is taking due jobs.", "Check the workers of their queues."
-    return [
-        Item(
-            "overdue",
-            StatusLabel("Not sent", "red", f"for {format_duration(late)}"),
-            title,
-            "/jobs?for=relay",
-            detail,
-            do,
-            count=due,
-            is_capped=due >= MAX_COUNTED,
-            subjects=("silent:relay",),
-        )
-    ]
+    status = StatusLabel("Not sent", "red", f"for {format_duration(late)}")
+    item = Item("overdue", status, title, "/jobs?for=relay", detail, do)
+    return [replace(item, count=due, is_capped=due >= MAX_COUNTED, subjects=("silent:relay",))]
 
 
 def _alert_problems(view: View) -> list[Item]:
@@ -431,28 +403,30 @@ def _alert_problems(view: View) -> list[Item]:
     opened, undelivered = view.reader.alerting.summary()
     items = []
     if "audit" in opened:
-        since = _since(view.clock.mark(opened["audit"]))
+        status = StatusLabel("Changed", "red", _since(view, opened["audit"]))
         title = "The audit log was changed"
         do = "Take a backup, then verify the whole log: celery -A yourapp harness audit verify"
-        items.append(
-            Item(
-                "audit", StatusLabel("Changed", "red", since), title, "/audit", "An entry does not match its seal.", do
-            )
-        )
+        items.append(Item("audit", status, title, "/audit", "An entry does not match its seal.", do))
     if ALERTING in opened:
-        status = StatusLabel("Failing", "red", _since(view.clock.mark(opened[ALERTING])))
+        status = StatusLabel("Failing", "red", _since(view, opened[ALERTING]))
         do = "Check the log of the watch process."
         items.append(Item(ALERTING, status, "The alert loop is failing", "/system", "No alerts are sent.", do))
     for channel, count, error in undelivered:
         title = f"{pluralize(count, 'alert')} did not reach {channel}"
         do = "Fix the channel. Delivery is retried automatically."
-        items.append(
-            Item(f"alerts-{channel}", StatusLabel("Not sent", "red"), title, "/system", truncate(error, 200), do)
-        )
+        status = StatusLabel("Not sent", "red")
+        items.append(Item(f"alerts-{channel}", status, title, "/system", truncate(error, 200), do))
     return items
 
 
 # -- processes ---------------------------------------------------------------------------------------------------------
+
+#: The impact of a missing process, and the fix.
+IMPACT = {
+    RELAY: ("Retries and replays are not sent.", "Start a worker, or a relay."),
+    RECEIVER: ("Messages from its source are not ingested.", "Start a worker, or a receiver."),
+    BEAT: ("Periodic tasks are not sent. Retries and maintenance continue.", "Start beat again."),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -463,7 +437,12 @@ class Process:
     what: str
     at: datetime
     silent: bool
-    names: list[str] = field(default_factory=list)
+    names: list[str]
+
+    @property
+    def impact(self) -> tuple[str, str]:
+        """What it means that they are missing, and the fix."""
+        return IMPACT.get(self.role, ("", "Start it again."))
 
 
 def processes(view: View, alerts: Mapping[str, Any]) -> list[Process]:
@@ -490,22 +469,13 @@ def _kind(heartbeat: Heartbeat) -> tuple[str, str]:
     return heartbeat.role, parse_receiver_name(heartbeat.name)[0] if heartbeat.role == RECEIVER else ""
 
 
-#: The impact of a missing process, and the fix.
-IMPACT = {
-    RELAY: ("Retries and replays are not sent.", "Start a worker, or a relay."),
-    RECEIVER: ("Messages from its source are not ingested.", "Start a worker, or a receiver."),
-    BEAT: ("Periodic tasks are not sent. Retries and maintenance continue.", "Start beat again."),
-}
-
-
 def _describe_missing(view: View, process: Process) -> Item:
-    means, do = IMPACT.get(process.role, ("", "Start it again."))
+    means, do = process.impact
     if process.role == RELAY and is_postgresql(view.reader.harness.app.conf):
         means, do = "No worker is looking after the queues.", "Start a worker."
-    since = _since(view.clock.mark(process.at))
     age = format_duration(view.clock.age(process.at))
     what = "The relay" if process.what == "1 relay" else process.what
     title = f"{what} has not been seen for {age}"
     subjects = (f"silent:{process.role}",)
-    status = StatusLabel("No heartbeat", "red", since)
+    status = StatusLabel("No heartbeat", "red", _since(view, process.at))
     return Item(f"silent-{process.role}", status, title, "/system", means, do, subjects=subjects)

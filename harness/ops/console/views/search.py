@@ -170,13 +170,13 @@ def list_runs(view: View) -> Rendering:
         "rejection": rejection,
         "syntax": f"{SEARCH_SYNTAX} {explain_unrecorded(view.reader.harness.settings)}" if which.words else "",
         "why": withheld or MAY_HAVE_RUN,
-        "filtered": any(view.query.get(name) for name in RUN_FILTERS),
+        "filtered": bool(view.filters(*RUN_FILTERS)),
         "absence": NO_RECORD if view.reader.harness.settings.history else HISTORY_OFF,
         "is_off": not view.reader.harness.settings.history,
         "coverage": view.reader.runs.get_coverage(),
         "first": view.link(before=None) if before else "",
         "older": view.link(before=format_cursor(shown[-1].cursor)) if len(found) > ROWS else "",
-        "kept": {name: view.query[name] for name in ("tenant", "until") if view.query.get(name)},
+        "kept": view.filters("tenant", "until"),
         "search": {"name": "q", "value": words, "text": "ID or argument" if view.may("view_payload") else "ID"},
         "picks": _build_picks(view, shown),
     }
@@ -184,10 +184,9 @@ def list_runs(view: View) -> Rendering:
 
 
 def _build_filter(view: View) -> RunFilter:
-    given: dict[str, Any] = {name: view.query.get(name) or None for name in ("task", "queue", "worker", "tenant")}
-    for name in ("since", "until"):
-        if text := view.query.get(name):
-            given[name] = read_past_time(text, name, view.clock.now, view.clock.zone)
+    given: dict[str, Any] = view.filters("task", "queue", "worker", "tenant")
+    for name, text in view.filters("since", "until").items():
+        given[name] = read_past_time(text, name, view.clock.now, view.clock.zone)
     searched = "words" if view.reader.identity.may(Permission.view_payload) else "job_id"
     given[searched] = view.query.get("q", "").strip() or None
     return RunFilter(outcome=view.choice("outcome", RunOutcome), **given)

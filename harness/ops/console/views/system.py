@@ -12,7 +12,7 @@ from harness.ops.checks.finding import Finding, Severity
 from harness.ops.checks.run import diagnose
 from harness.ops.console.view import ROWS, Rendering, View
 from harness.ops.console.views.letters import Pages, pick
-from harness.ops.console.views.overview import IMPACT, processes
+from harness.ops.console.views.overview import processes
 from harness.ops.console.views.workers import describe_unhealthy
 from harness.ops.letters.reading import MAX_COUNT
 from harness.schema.tables import ALL_TENANTS
@@ -80,12 +80,9 @@ def system(view: View) -> Rendering:
         heading = unhealthy
         lead = "The Workers page shows the last reports."
     elif silent:
-        means, do = IMPACT.get(silent[0].role, ("", "Start it again."))
-        heading = (
-            f"{silent[0].what} has no heartbeat"
-            if len(silent) == 1
-            else f"{len(silent)} process types have no heartbeat"
-        )
+        means, do = silent[0].impact
+        subject = f"{silent[0].what} has" if len(silent) == 1 else f"{len(silent)} process types have"
+        heading = f"{subject} no heartbeat"
         lead = f"{means} {do}"
     elif any(each.verdict is Severity.broken for each in bad):
         heading = "A configuration check failed"
@@ -114,7 +111,7 @@ def audit(view: View) -> Rendering:
     groups, is_cut = _read_groups(view)
     heading, lead = _describe_integrity(view.reader)
     shown = groups[:ROWS]
-    filtered = any(view.query.get(name) for name in ("who", "what", "q"))
+    filtered = bool(view.filters("who", "what", "q"))
     model = {
         "heading": heading,
         "lead": lead,
