@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cache, partial
+from itertools import accumulate
 from typing import Any, Protocol, get_args
 
 from pydantic import GetCoreSchemaHandler, TypeAdapter
@@ -19,14 +20,13 @@ from pydantic_core import core_schema
 from harness.arguments import edits
 from harness.arguments.marks import get_marks
 from harness.arguments.message import ATTACHED, is_json
-from harness.arguments.models import Serialized, dump_reduced, find_few_unset, find_unset, restore_unset
+from harness.arguments.models import dump_reduced, find_unset, restore_unset
+from harness.arguments.parts import Serialized
 from harness.arguments.serialization import is_unchanged, may_change
 from harness.core.errors import UsageError
 
 #: Maximum size of an attachment's marks, which stay in the message.
 _MAX_MARKS_BYTES = 16_384
-#: The marks of more models than this cannot fit.
-_MAX_MARKED_MODELS = _MAX_MARKS_BYTES // len('{"unset": ["a"]}')
 
 
 class ContentStore(Protocol):
@@ -148,8 +148,8 @@ def build_attachment(value: Any, adapter: TypeAdapter[Any] | None = None) -> Att
     is_untyped = adapter is None and type(value) in (dict, list, tuple)  # so reading it back would check nothing
     adapter = adapter or TypeAdapter(type(value))
     content = adapter.dump_json(value)
-    marks = find_few_unset(value, _MAX_MARKED_MODELS)
-    if marks != {} and not is_untyped and not _is_readable(adapter, content):  # its models reject their own defaults
+    marks = find_unset(value)
+    if marks and not is_untyped and not _is_readable(adapter, content):  # its models reject their own defaults
         content = dump_reduced(value, partial(_dump_set_fields, adapter)) or content
     if not is_untyped and _is_read_differently(adapter, content, value):
         raise UsageError(
@@ -157,7 +157,8 @@ def build_attachment(value: Any, adapter: TypeAdapter[Any] | None = None) -> Att
             "a validator that converts its own result again. Attach the plain data instead."
         )
     attachment = Attached.of(content)
-    if marks is not None and len(json.dumps(marks)) <= _MAX_MARKS_BYTES:
+    sizes = accumulate(map(len, json.JSONEncoder().iterencode(marks)))  # lazy, since they may be far too large
+    if all(size <= _MAX_MARKS_BYTES for size in sizes):
         restore_unset(attachment, marks)
     else:
         _warn_of_lost_marks(type(value).__name__)

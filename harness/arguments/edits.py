@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 
 import pydantic
 
-from harness.arguments import marks, models
+from harness.arguments import marks
 from harness.arguments.hints import find_schemas
+from harness.arguments.parts import get_parts
 
 _SCALARS = frozenset((str, int, float, bool, type(None)))
 _CACHED_ADAPTERS = _CACHED_CLASSES = 1024
@@ -159,7 +160,7 @@ def _unpack(value: Any) -> Any:
     elif isinstance(value, dict | list | tuple):
         parts = dict(value if isinstance(value, dict) else enumerate(value))
     elif is_dataclass(value):
-        parts = models.get_parts(value)
+        parts = get_parts(value)
     else:
         return value
     if not _SCALARS.issuperset(map(type, parts.values())):

@@ -10,6 +10,7 @@ import json
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import repeat
 from typing import Any, Literal, TypedDict
 
 #: The key of the marks in a message's body and in a signature's options.
@@ -97,21 +98,25 @@ def parse(received: Any) -> Marks | None:
 def _is_valid(marks: Any, levels: int) -> bool:
     if not levels or not isinstance(marks, dict):
         return False
-    parts = marks.get("parts", {})
-    aliases = marks.get("aliases", {})
-    return (
-        isinstance(parts, dict)
-        and isinstance(aliases, dict)
-        and isinstance(marks.get("checksums", {}), dict)
-        and _is_list_of(str, marks.get("unset", []))
-        and _is_list_of(str, list(aliases.values()))
-        and all(_is_list_of(list, marks.get(name, [])) for name in _PATH_LISTS)
-        and all(_is_valid(part, levels - 1) for part in parts.values())
-    )
+    for name, value in marks.items():
+        match name:
+            case "unset":
+                is_valid = _is_list_of(str, value)
+            case "checksums":
+                is_valid = isinstance(value, dict)
+            case "parts":
+                is_valid = isinstance(value, dict) and all(map(_is_valid, value.values(), repeat(levels - 1)))
+            case "aliases":
+                is_valid = isinstance(value, dict) and _is_list_of(str, list(value.values()))
+            case _:
+                is_valid = name not in _PATH_LISTS or _is_list_of(list, value)
+        if not is_valid:
+            return False
+    return True
 
 
 def _is_list_of(kind: type, value: Any) -> bool:
-    return isinstance(value, list) and all(isinstance(item, kind) for item in value)
+    return isinstance(value, list) and all(map(isinstance, value, repeat(kind)))
 
 
 def change_at(value: Any, paths: Sequence[Path], change: Callable[[Any, Any], object]) -> Any:

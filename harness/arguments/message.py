@@ -11,6 +11,7 @@ from datetime import date, time
 from typing import Any, cast
 
 from harness.arguments import marks
+from harness.core.levels import LEAVES
 from harness.core.text import MAX_DECIMAL_BITS, clean, format_int, safe_repr, safe_str
 
 #: Maximum decompressed body size, in bytes, that is parsed for display.
@@ -21,7 +22,8 @@ _MAX_ID_LENGTH = 255
 _MAX_DEPTH = 32
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _EXACT_INT = 2**53 - 1  # the largest integer that JavaScript reads exactly
-_SCALARS = frozenset((str, float, bool, type(None)))
+#: A large integer needs a closer look.
+_SCALARS = LEAVES - {int}
 _INT64_LIMIT = 2**63
 
 
@@ -111,7 +113,7 @@ def digest(args: object, kwargs: object) -> bytes:
 
     The digest distinguishes a duplicate from an ID reused with different arguments. Non-JSON values use their `repr`.
     """
-    if _is_json(args) and _is_json(kwargs):
+    if _is_simple(args) and _is_simple(kwargs):
         try:
             text = _encode([args, kwargs])
             if ATTACHED in text:
@@ -130,8 +132,8 @@ def digest(args: object, kwargs: object) -> bytes:
     return found.digest()
 
 
-#: A faster equivalent of `_canonical` for plain JSON values.
-_encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False).encode
+#: A faster equivalent of `_canonical` for the values that `_is_simple` accepts.
+_encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False, default=safe_repr).encode
 
 
 def _without_location(value: dict[str, Any]) -> dict[str, Any]:
@@ -139,8 +141,8 @@ def _without_location(value: dict[str, Any]) -> dict[str, Any]:
     return {ATTACHED: value[ATTACHED]} if ATTACHED in value else value
 
 
-def _is_json(value: object, levels: int = 20) -> bool:
-    """Return whether the container holds only JSON types and string keys, at most `levels` deep."""
+def _is_simple(value: object, levels: int = 20) -> bool:
+    """Return whether the container holds only built-in scalars, containers and string keys, at most `levels` deep."""
     inside: Iterable[object]
     if type(value) is dict:
         for key in value:
@@ -154,7 +156,7 @@ def _is_json(value: object, levels: int = 20) -> bool:
     for inner in inside:
         if type(inner) in _SCALARS or (type(inner) is int and -_INT64_LIMIT < inner < _INT64_LIMIT):
             continue
-        if levels == 0 or not _is_json(inner, levels - 1):
+        if levels == 0 or not _is_simple(inner, levels - 1):
             return False
     return True
 

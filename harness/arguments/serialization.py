@@ -13,7 +13,6 @@ from datetime import date, time
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
-from itertools import chain, compress, repeat
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
@@ -23,6 +22,7 @@ from pydantic_core import to_jsonable_python
 from harness.arguments import edits, marks, models
 from harness.arguments.hints import find_schemas
 from harness.arguments.message import is_json
+from harness.arguments.parts import Column, get_parts, walk
 from harness.core import levels
 
 Adapter = pydantic.TypeAdapter[Any]
@@ -40,10 +40,11 @@ _MODES: tuple[tuple[Literal["json", "python"], bool], ...] = (
 
 
 class _Dump(NamedTuple):
-    """A written value, and the value that a worker reads from it."""
+    """A written value, and the value that a worker reads from it. `is_identical` spares any closer comparison."""
 
     written: Any
     received: Any
+    is_identical: bool
 
 
 def write(adapter: Adapter, value: Any, *, exclude_defaults: bool = False) -> Any:
@@ -74,12 +75,13 @@ def write_marked(adapter: Adapter, value: Any, *, is_exact: bool = False) -> Any
         given = _validate(adapter, value)
     except Exception:  # as in `write`
         return value
-    if _passes_iterators(adapter) and _has_iterator(given):  # only the message's serializer may exhaust it
-        return value
-    if dump := _dump(adapter, given):
-        if is_exact and not _has_same_fields(given, dump.received):
+    column = Column.of(given)
+    if _passes_iterators(adapter) and column.holds(Iterator) and _has_iterator(given):
+        return value  # only the message's serializer may exhaust it
+    if dump := _dump(adapter, given, column):
+        if is_exact and not dump.is_identical and not _has_same_fields(given, dump.received):
             return value
-        found = _find_marks(value, given, dump) if _may_need_marks(adapter) else {}
+        found = _find_marks(value, given, column, dump) if _may_need_marks(adapter) else {}
         return marks.mark(dump.written, found or None)
     with suppress(Exception):  # the value may be impossible to copy
         if models.find_unset(given) and (
@@ -91,7 +93,7 @@ def write_marked(adapter: Adapter, value: Any, *, is_exact: bool = False) -> Any
             # a validator has filled a default. Only the dump has that data, whether or not it counts for the digest.
             if _is_kombu_json(value) and not any(models.find_generated(value, given, dump.written)):
                 return value
-            return marks.mark(dump.written, _find_marks(value, given, dump))
+            return marks.mark(dump.written, _find_marks(value, given, column, dump))
     return value
 
 
@@ -102,25 +104,32 @@ def _validate(adapter: Adapter, value: Any) -> Any:
     return given
 
 
-def _dump(adapter: Adapter, given: Any, **exclusions: bool) -> _Dump | None:
+def _dump(adapter: Adapter, given: Any, column: Column | None = None, **exclusions: bool) -> _Dump | None:
     """Serialize a validated value in the first mode that survives the round trip, if any does."""
+    column = column or Column.of(given)
     for mode, by_alias in _MODES:
         options: dict[str, Any] = {"by_alias": by_alias, "round_trip": True, "warnings": "error", **exclusions}
         with suppress(Exception):  # including errors from the type's own serializers
             dumped = adapter.dump_python(given, mode=mode, **options)
             if mode == "python":
                 dumped = _to_kombu_json(dumped)
-            elif _has_own_serializer(adapter) or _may_have_set(given):
+            elif _has_own_serializer(adapter) or any(map(_may_write_set, column.kinds)):
                 dumped = _sort_sets(given, dumped)
             received = _read_back(adapter, dumped)
-            if _is_same(received, given):
-                return _Dump(dumped, received)
+            is_identical = _is_identical(column, received)
+            if is_identical or _is_same(received, given):
+                return _Dump(dumped, received, is_identical)
     return None
 
 
-def _may_have_set(value: Any) -> bool:
-    types = models.list_types(value)
-    return types is None or not {set, frozenset}.isdisjoint(types)
+@lru_cache(_CACHED_ADAPTERS)
+def _may_write_set(kind: type) -> bool:
+    """Return whether an instance could be written with the items of a set, other than one among its parts."""
+    if hasattr(kind, "__pydantic_decorators__") and kind.__pydantic_decorators__.model_serializers:
+        return True  # such a function may write any attribute
+    if is_dataclass(kind):
+        return issubclass(kind, Iterable)
+    return not (kind in levels.BUILTINS or issubclass(kind, (Enum, pydantic.BaseModel)))
 
 
 def _read_back(adapter: Adapter, dumped: Any) -> Any:
@@ -170,21 +179,19 @@ def _passes_iterators(adapter: Adapter) -> bool:
 def _has_iterator(value: Any) -> bool:
     """Return whether the value is or holds an iterator, which can be serialized only once."""
     with suppress(RecursionError):  # the value is cyclic
-        return any(isinstance(part, Iterator) for _, part in models.walk(value))
+        return any(isinstance(part, Iterator) for _, part in walk(value))
     return False
 
 
-def _find_marks(passed: Any, given: Any, dump: _Dump) -> marks.Marks:
+def _find_marks(passed: Any, given: Any, column: Column, dump: _Dump) -> marks.Marks:
     """Return the marks of the caller's value `passed`, which validates to `given`."""
     found: marks.Marks = {}
     with suppress(Exception):  # the application's factories, comparisons and serializers may raise anything
-        found |= models.find_unset(given)
-        if generated := list(models.find_generated(passed, given, dump.written)):
+        found |= models.mark_unset(column, dump.received)
+        if models.has_factories(column) and (generated := list(models.find_generated(passed, given, dump.written))):
             found["generated"] = generated
-        if models.has_lost_decimals(given, dump.received):
+        if not dump.is_identical and column.holds(Decimal) and models.has_lost_decimals(given, dump.received):
             found["decimals"] = list(models.find_decimals(given, dump.written))
-    with suppress(Exception):  # a value may be cyclic
-        found = models.add_checksums(dump.received, found)
     return found
 
 
@@ -281,12 +288,19 @@ def _is_same(one: Any, other: Any) -> bool:
 
 def is_unchanged(sent: Any, received: Any) -> bool:
     """Return whether `received` is the same as `sent`, also in what their own `==` ignores."""
-    return _is_same(received, sent) and _has_same_fields(sent, received)
+    return _is_identical(Column.of(sent), received) or (_is_same(received, sent) and _has_same_fields(sent, received))
+
+
+def _is_identical(sent: Column, received: Any) -> bool:
+    try:
+        return sent.is_identical([received])
+    except Exception:  # arrays compare element by element
+        return False
 
 
 def _has_same_fields(sent: Any, received: Any) -> bool:
     """Compare every field and private attribute inside two values that `_is_same` has accepted."""
-    if type(sent) is type(received) is list and _are_identical(sent, received):
+    if type(sent) is type(received) is list and _is_identical(Column.of(sent), received):
         return True
     if is_dataclass(received) and _has_new_attribute(sent, received):
         return False
@@ -297,40 +311,6 @@ def _has_same_fields(sent: Any, received: Any) -> bool:
     has_value = isinstance(sent, Enum) or any("__eq__" in vars(base) for base in type(sent).__mro__[:-1])
     is_local = type(received) is type(sent) and not has_value
     return is_local or _is_same(sent, received) or (sent == received) is True
-
-
-def _are_identical(ones: list[Any], others: list[Any], levels_left: int = 20) -> bool:
-    """Compare all the state in two lists, a level at a time, which is fast. False may mean that this cannot tell."""
-    types = list(map(type, ones))
-    if not levels_left or types != list(map(type, others)):
-        return False
-    for kind in set(types):
-        is_kind = list(map({kind}.__contains__, types))
-        mine, theirs = list(compress(ones, is_kind)), list(compress(others, is_kind))
-        if kind in levels.LEAVES:
-            if mine != theirs:
-                return False
-            continue
-        # Each pair counts once, or values that refer to their parent would multiply at every level.
-        ids = zip(map(id, mine), map(id, theirs), strict=True)
-        pairs = dict(zip(ids, zip(mine, theirs, strict=True), strict=True))
-        state, other_state = (_list_state(kind, side) for side in zip(*pairs.values(), strict=True))
-        if state is None or other_state is None or not _are_identical(state, other_state, levels_left - 1):
-            return False
-    return True
-
-
-def _list_state(kind: type, values: tuple[Any, ...]) -> list[Any] | None:
-    """Return what these instances of one class consist of, or None if that is not known."""
-    if kind in (list, tuple):
-        return [*map(len, values), *chain.from_iterable(values)]
-    if kind is dict:
-        return [*map(len, values), *chain.from_iterable(values), *chain.from_iterable(map(dict.values, values))]
-    if issubclass(kind, pydantic.BaseModel):
-        names = ("__dict__", "__pydantic_extra__", "__pydantic_private__")
-        return [part for name in names for part in map(getattr, values, repeat(name), repeat(None))]
-    has_only_attributes = is_dataclass(kind) and not (hasattr(kind, "__slots__") or issubclass(kind, Iterable))
-    return list(map(vars, values)) if has_only_attributes else None
 
 
 def _has_new_attribute(sent: Any, received: Any) -> bool:
@@ -345,7 +325,7 @@ def _get_state(value: Any) -> dict[str, Any]:
     if isinstance(value, pydantic.BaseModel):
         fields = {name: vars(value).get(name) for name in type(value).model_fields}
         return fields | (value.model_extra or {}) | (getattr(value, "__pydantic_private__", None) or {})
-    return models.get_parts(value)
+    return get_parts(value)
 
 
 def _to_kombu_json(value: Any) -> Any:

@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, TypeAdapter, fie
 
 from harness import Harness
 from harness.arguments import marks
+from harness.arguments.models import find_unset
 from harness.arguments.serialization import write_exactly, write_marked
 
 
@@ -39,6 +40,12 @@ class Row:
     id: int
 
 
+class Noted(BaseModel):
+    id: int
+    notes: dict[str, Any]
+    currency: str = "EUR"
+
+
 class Basket(BaseModel):
     item: Item
 
@@ -49,6 +56,8 @@ class Basket(BaseModel):
         pytest.param(lambda number: Item(id=number, name="x", tags=["a", "b"], note="b"), id="set"),
         pytest.param(lambda number: Item(id=number, name="x"), id="unset"),
         pytest.param(lambda number: Basket(item=Item(id=number, name="x", tags=[], note=None)), id="nested"),
+        pytest.param(lambda number: Basket(item=Item(id=number, name="x")), id="nested and unset"),
+        pytest.param(lambda number: Noted(id=number, notes={"tags": ["a"]}), id="any"),
         pytest.param(Row, id="dataclass"),
     ],
 )
@@ -89,6 +98,13 @@ def test_changed_private_attribute_in_a_long_list_is_found():
     assert write_exactly(adapter, items) == [{"id": number} for number in range(1000)]
     items[700]._siblings = items
     assert write_exactly(adapter, items) is items
+
+
+def test_models_that_all_refer_to_their_list_have_no_marks():
+    items = [Varied() for _ in range(1000)]
+    for item in items:
+        item.anything = items
+    assert find_unset(items) == {}
 
 
 class Colour(Enum):

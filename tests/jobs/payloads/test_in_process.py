@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session, registry
 from starlette.datastructures import Headers
 
 from harness import Attached, Harness, Unique
-from harness.arguments import marks, models
+from harness.arguments import marks, models, parts
 from harness.arguments.message import digest
 from harness.core.errors import ConflictingJob
 from harness.features.unique.step import UniqueStep
@@ -381,7 +381,7 @@ def test_large_attachment_is_not_searched_row_by_row(shared_database, tmp_path, 
     app.conf.harness_attach_store = f"file://{tmp_path}"
     with (
         closing(Harness(app, service="jobs", database_url=shared_database)) as harness,
-        patch.object(models, "get_parts", wraps=models.get_parts) as get_parts,
+        patch.object(parts, "get_parts", wraps=parts.get_parts) as get_parts,
     ):
         assert len(json.loads(harness.attach([row] * 5000).read())) == 5000
     assert get_parts.call_count < 2000

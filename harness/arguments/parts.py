@@ -1,0 +1,308 @@
+"""Take a value apart: one container at a time with `get_parts`, or all of a class at once with a `Column`."""
+
+import dataclasses
+import zlib
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from itertools import chain, compress, repeat
+from operator import attrgetter, itemgetter
+from typing import Any, NamedTuple, override
+from uuid import UUID
+
+from pydantic import BaseModel
+
+from harness.arguments.marks import Marks
+from harness.core import levels
+
+_SCALARS = (str, int, float, type(None))
+_COLLECTIONS = (Mapping, list, tuple, deque, set, frozenset)
+_CACHED_CLASSES = 1024
+_EMPTY_CHECKSUM = zlib.crc32(ascii("[]").encode())
+#: The checksum of a longer string is not cached, which would keep the string alive.
+_SHORT_TEXT = 100
+_ATTRIBUTES = attrgetter("__dict__")
+_PRIVATE = attrgetter("__pydantic_private__")
+
+
+class Serialized:
+    """A value that holds its models as JSON, and restores their unset fields when it is read."""
+
+    #: Assigned only if there are marks.
+    _marks: Marks
+    __slots__ = ("_marks",)
+
+
+class ModelClass(NamedTuple):
+    """The names of a model's fields, of those that are sent, and the serialization aliases by name."""
+
+    names: list[str]
+    sent: list[str]
+    aliases: dict[str, str]
+
+
+@lru_cache(_CACHED_CLASSES)
+def read_class(kind: type[BaseModel]) -> ModelClass:
+    fields = kind.model_fields
+    sent = [name for name, field in fields.items() if not field.exclude]
+    aliases = {name: field.serialization_alias for name, field in fields.items() if field.serialization_alias}
+    return ModelClass(list(fields), sent, aliases)
+
+
+def get_parts(value: Any) -> dict[str, Any]:
+    """Return the sent fields or items of a value, under keys that are the same in every process."""
+    if isinstance(value, BaseModel):
+        held = vars(value)
+        fields = {name: held[name] for name in read_class(type(value)).sent if name in held}
+        return fields | (getattr(value, "__pydantic_extra__", None) or {})
+    if isinstance(value, Mapping):
+        return {str(key): part for key, part in value.items()}
+    if isinstance(value, set | frozenset):
+        value = sorted(value, key=_describe)
+    if isinstance(value, list | tuple | deque):
+        return {str(index): part for index, part in enumerate(value)}
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return {}
+
+
+def walk(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield the value and everything inside it, each after the keys that lead to it. JSON's scalars are skipped."""
+    yield path, value
+    for key, part in get_parts(value).items():
+        if not isinstance(part, _SCALARS):
+            yield from walk(part, (*path, key))
+
+
+# Checksums
+
+
+def checksum(value: Any) -> int:
+    """Return a number that equal values share, in every process. Messages carry it, so it must not change."""
+    if value is None:
+        return 0
+    kind = type(value)
+    if kind in (list, dict) and not value:  # the usual defaults, which are all described alike
+        return _EMPTY_CHECKSUM
+    if kind in (int, float, bool) or (kind is str and len(value) <= _SHORT_TEXT):
+        return _checksum_scalar(value)
+    return zlib.crc32(ascii(_describe(value)).encode())
+
+
+@lru_cache
+def _checksum_scalar(scalar: float | str) -> int:
+    return zlib.crc32(ascii(_describe(scalar)).encode())
+
+
+def _describe(value: Any) -> str:
+    """Return a text that equal values share, even if validation has turned a default of 1 into 1.0."""
+    if type(value) in (UUID, datetime, date):  # what factories usually return
+        return str(value)
+    if isinstance(value, Enum):
+        return _describe(value.value)
+    if isinstance(value, int | float):
+        return _describe(Decimal.from_float(value))
+    if isinstance(value, Decimal):
+        return f"{value:.40e}" if value else "0"
+    if (parts := get_parts(value)) or isinstance(value, _COLLECTIONS):
+        return str(sorted((key, checksum(part)) for key, part in parts.items()))
+    text = str(value)
+    # The default text holds an address, which differs in each process.
+    return _describe(getattr(value, "__dict__", {})) if text == object.__repr__(value) else text
+
+
+# Columns
+
+
+@lru_cache(_CACHED_CLASSES)
+def _has_parts(kind: type) -> bool:
+    return issubclass(kind, (BaseModel, Serialized, *_COLLECTIONS)) or dataclasses.is_dataclass(kind)
+
+
+class Column:
+    """Many values and all their parts, arranged so that inspecting them makes no Python call for each.
+
+    Attributes:
+        groups: The values that have parts, by class.
+        kinds: The classes of the values and of their parts, at any depth.
+    """
+
+    def __init__(self, values: list[Any]) -> None:
+        self.values = values
+        self._types = list(map(type, values))
+        self.kinds = set(self._types)
+        self.groups: list[Group] = []
+        is_mixed = len(self.kinds) > 1
+        for kind in list(filter(_has_parts, self.kinds)):
+            rows = [row for row, each in enumerate(self._types) if each is kind] if is_mixed else range(len(values))
+            alike = _select(values, rows)
+            fields = _read_fields(kind, alike)
+            group = Containers(kind, rows, alike) if fields is None else Records(kind, rows, alike, fields)
+            self.groups.append(group)
+            self.kinds |= group.kinds
+
+    @staticmethod
+    def of(value: Any) -> Column:
+        """Return the column of one value. If it is cyclic or cannot be read, the column holds an unknown object."""
+        try:
+            return Column([value])
+        except Exception:  # RecursionError, or anything from the application's containers
+            return Column([_Unknown()])
+
+    @property
+    def is_unknown(self) -> bool:
+        return _Unknown in self.kinds
+
+    def holds(self, kind: type | tuple[type, ...]) -> bool:
+        """Return whether a value or one of its parts may be an instance of `kind`."""
+        return self.is_unknown or any(map(issubclass, self.kinds, repeat(kind)))
+
+    def is_identical(self, others: list[Any]) -> bool:
+        """Return whether `others` have the same classes and state throughout. False may mean that it is unknown."""
+        if self._types != list(map(type, others)):
+            return False
+        if not self.groups:
+            return self.values == others
+        if len(self.groups[0].rows) < len(others):
+            is_leaf = [not _has_parts(kind) for kind in self._types]
+            if list(compress(self.values, is_leaf)) != list(compress(others, is_leaf)):
+                return False
+        return all(group.is_identical(group.select(others)) for group in self.groups)
+
+
+class _Unknown:
+    """Stands for a value that could not be taken apart."""
+
+
+class _Group:
+    """The values of a column that have one class, and their `rows` in it."""
+
+    def __init__(self, kind: type, rows: Sequence[int], values: list[Any]) -> None:
+        self.kind = kind
+        self.rows = rows
+        self.values = values
+
+    def select(self, others: list[Any]) -> list[Any]:
+        """Return the same rows of another column's values."""
+        return _select(others, self.rows)
+
+    def list_contents(self, others: list[Any]) -> list[dict[str, Any]]:
+        """Return the parts of each of the `others`, which are usually of this class, in dictionaries to read only."""
+        return _list_contents(others)
+
+
+class Records(_Group):
+    """Models or dataclasses whose attributes are exactly the fields that they send, with a column for each."""
+
+    def __init__(self, kind: type, rows: Sequence[int], values: list[Any], fields: dict[str, list[Any]]) -> None:
+        super().__init__(kind, rows, values)
+        self.columns = {name: Column(parts) for name, parts in fields.items()}
+        self.kinds = set[type]().union(*(column.kinds for column in self.columns.values()))
+
+    @override
+    def list_contents(self, others: list[Any]) -> list[dict[str, Any]]:
+        return list(map(_ATTRIBUTES, others)) if set(map(type, others)) == {self.kind} else _list_contents(others)
+
+    def is_identical(self, others: list[Any]) -> bool:
+        fields = _read_fields(self.kind, others)
+        if fields is None:
+            return False
+        if getattr(self.kind, "__private_attributes__", None):
+            private = list(map(_PRIVATE, self.values))
+            if not levels.is_builtin(private) or private != list(map(_PRIVATE, others)):  # `==` may ignore other state
+                return False
+        return all(column.is_identical(fields[name]) for name, column in self.columns.items())
+
+
+class Containers(_Group):
+    """Any other values with parts. One column has the `items` of them all, and `sizes` the number in each."""
+
+    def __init__(self, kind: type, rows: Sequence[int], values: list[Any]) -> None:
+        super().__init__(kind, rows, values)
+        _reject_cycles(values)
+        self._contents = None if _are_sequences(values) else _list_contents(values)
+        self.sizes = list(map(len, self._contents or values))
+        self.items = Column(_flatten(values if self._contents is None else map(dict.values, self._contents)))
+        self.kinds = self.items.kinds
+
+    def list_keys(self) -> Sequence[range | tuple[str, ...]]:
+        """Return the indexes or keys of each value's items."""
+        return list(map(range, self.sizes)) if self._contents is None else list(map(tuple, self._contents))
+
+    def list_items(self, others: list[Any]) -> list[Any]:
+        """Return the parts of `others` that correspond to `items`. A missing one is None."""
+        if self._contents is None and _are_sequences(others) and self.sizes == list(map(len, others)):
+            return _flatten(others)
+        pairs = zip(_list_contents(others), self.list_keys(), strict=True)
+        return [content.get(str(key)) for content, keys in pairs for key in keys]
+
+    def is_identical(self, others: list[Any]) -> bool:
+        if self.kind not in (dict, list, tuple, set, frozenset) or self.sizes != list(map(len, others)):
+            return False
+        if self.kind is not dict:
+            return self._contents is None and self.items.is_identical(_flatten(others))
+        has_same_keys = Column(_flatten(self.values)).is_identical(_flatten(others))
+        return has_same_keys and self.items.is_identical(_flatten(map(dict.values, others)))
+
+
+type Group = Records | Containers
+
+
+def _list_contents(values: list[Any]) -> list[dict[str, Any]]:
+    kinds = set(map(type, values))
+    if not any(map(_has_parts, kinds)):
+        return [{}] * len(values)
+    if kinds == {dict} and {str}.issuperset(map(type, chain.from_iterable(values))):
+        return values
+    return list(map(get_parts, values))
+
+
+@lru_cache(_CACHED_CLASSES)
+def _list_fields(kind: type) -> list[str]:
+    """Return the sent fields of a class that keeps them in `__dict__`, and otherwise none."""
+    if issubclass(kind, BaseModel):
+        return read_class(kind).sent
+    if dataclasses.is_dataclass(kind) and not (hasattr(kind, "__slots__") or issubclass(kind, Iterable)):
+        return [field.name for field in dataclasses.fields(kind)]
+    return []
+
+
+def _read_fields(kind: type, values: list[Any]) -> dict[str, list[Any]] | None:
+    """Return the values of each sent field, or None unless these instances have exactly those attributes."""
+    names = _list_fields(kind)
+    if not names or any(map(getattr, values, repeat("__pydantic_extra__"), repeat(None))):
+        return None
+    attributes = list(map(_ATTRIBUTES, values))
+    if set(map(len, attributes)) != {len(names)}:
+        return None
+    try:
+        return {name: list(map(itemgetter(name), attributes)) for name in names}
+    except KeyError:
+        return None
+
+
+def _are_sequences(values: list[Any]) -> bool:
+    """Return whether the values can be read in their own order. That of a set matters only if it holds models."""
+    kinds = set(map(type, values))
+    if kinds <= {set, frozenset}:
+        return levels.LEAVES.issuperset(map(type, chain.from_iterable(values)))
+    return kinds <= {list, tuple}
+
+
+def _reject_cycles(values: list[Any]) -> None:
+    """Raise RecursionError if a container that occurs several times is cyclic, before its items multiply."""
+    if len(set(map(id, values))) < len(values):
+        occurrences = Counter(map(id, values))
+        repeated = {id(each): each for each in values if occurrences[id(each)] > 1}
+        deque(walk(list(repeated.values())), maxlen=0)
+
+
+def _select(values: list[Any], rows: Sequence[int]) -> list[Any]:
+    return values if len(rows) == len(values) else list(map(values.__getitem__, rows))
+
+
+def _flatten(containers: Iterable[Iterable[Any]]) -> list[Any]:
+    return list(chain.from_iterable(containers))
