@@ -17,17 +17,25 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from harness.arguments import marks
-from harness.arguments.former_digests import CALLER_DIGEST, ORIGINAL_DIGEST, former_spellings, link_digests
+from harness.arguments.former_digests import (
+    CALLER_DIGEST,
+    ORIGINAL_DIGEST,
+    former_spellings,
+    link_digests,
+    spell_frozen,
+)
 from harness.arguments.message import Message, digest, job_key
 from harness.arguments.serialization import (
     Adapter,
     rewrite,
     rewrite_as_sent,
+    rewrite_thawed,
     rewrite_without_defaults,
     rewrite_without_factories,
     typed,
 )
 from harness.arguments.validation import Signature
+from harness.core.levels import is_builtin
 from harness.core.text import safe_repr
 
 #: The header that marks a scheduled run, which several beat processes may send.
@@ -103,6 +111,8 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
                 return True
         except TypeError, ValueError:  # the arguments do not match the signature, so there are no other forms
             return known in (digest(args, kwargs), digest(*marks.map_call(_without_marks, args, kwargs)))
+    if any(digest(*spell_frozen(form)) == known for form in _forms(signature.sent, tuple(args), dict(kwargs))):
+        return True
     forms = (form for given in _former_arguments(signature, args, kwargs) for form in _forms(signature.sent, *given))
     return any(digest(*form) == known for form in islice(forms, _search_limit(args, kwargs)))
 
@@ -117,6 +127,8 @@ def _rewrite_arguments(
         yield signature.written, edited
     for convert in (rewrite, rewrite_as_sent, rewrite_without_defaults, rewrite_without_factories):
         yield signature.written, signature.each(args, kwargs, convert)
+    if not is_builtin([args, kwargs]):
+        yield signature.written, signature.each(args, kwargs, rewrite_thawed)
     # Earlier releases sent datetimes and UUIDs with kombu's type markers, so they arrived as Python objects.
     yield signature.sent, signature.each(args, kwargs, _as_kombu_value)
 

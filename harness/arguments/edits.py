@@ -198,11 +198,11 @@ def _list_containers(value: Any) -> list[Any]:
     found: dict[int, Any] = {}
     todo = [value]
     for each in todo:
-        if isinstance(each, dict | list | tuple) and id(each) not in found:
+        if isinstance(each, dict | list | tuple | frozendict) and id(each) not in found:
             found[id(each)] = each
-            parts = each.values() if isinstance(each, dict) else each
+            parts = each.values() if isinstance(each, dict | frozendict) else each
             todo += () if _SCALARS.issuperset(map(type, parts)) else parts
-    return [each for each in found.values() if not isinstance(each, tuple)]
+    return [each for each in found.values() if isinstance(each, dict | list)]
 
 
 def copy_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
@@ -217,6 +217,8 @@ def copy_containers(value: Any, copies: dict[int, Any]) -> Any:
     """Copy the dictionaries, lists and sets in `value`, and add each to `copies` under the ID of its original."""
     if type(value) is tuple:
         return tuple(copy_containers(part, copies) for part in value)
+    if type(value) is frozendict:
+        return frozendict({key: copy_containers(part, copies) for key, part in value.items()})
     if not isinstance(value, dict | list | set) or id(value) in copies:
         return copies.get(id(value), value)
     if type(value) in (dict, list):

@@ -10,11 +10,11 @@ from annotationlib import Format, call_evaluate_function
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from types import ModuleType, SimpleNamespace
-from typing import Annotated, Any, Optional
+from typing import Annotated, Any, Literal, Optional, Union
 
 import pydantic
 from pydantic.fields import FieldInfo
-from pydantic_core import SchemaValidator, core_schema
+from pydantic_core import MISSING, SchemaValidator, core_schema
 
 #: Packages that can be imported on a handler's behalf without causing an import cycle in the application.
 _SAFE_TO_IMPORT = sys.stdlib_module_names | {"celery", "harness", "pydantic", "sqlalchemy", "sqlmodel"}
@@ -154,6 +154,21 @@ def allow_none_default(parameter: inspect.Parameter) -> inspect.Parameter:
     if any(isinstance(item, FieldInfo) and item.validation_alias for item in getattr(hint, "__metadata__", ())):
         return parameter.replace(annotation=_annotate(optional[hint.__origin__], *hint.__metadata__))
     return parameter.replace(annotation=optional[hint])
+
+
+def allow_sentinels(parameter: inspect.Parameter) -> inspect.Parameter:
+    """Read `days: int | UNSET` as `days: int | Literal[UNSET]`. pydantic knows only its own sentinel."""
+    members = typing.get_args(parameter.annotation)
+    if typing.get_origin(parameter.annotation) is not Union or not any(map(_is_unknown_sentinel, members)):
+        return parameter
+    literal: Any = Literal
+    union: Any = Union
+    choices = [literal[each] if _is_unknown_sentinel(each) else each for each in members]
+    return parameter.replace(annotation=union[*choices])
+
+
+def _is_unknown_sentinel(hint: Any) -> bool:
+    return isinstance(hint, sentinel) and hint is not MISSING
 
 
 def has_iterables(schema: object) -> bool:

@@ -136,7 +136,7 @@ def digest(args: object, kwargs: object) -> bytes:
 _encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False, default=safe_repr).encode
 
 
-def _without_location(value: dict[str, Any]) -> dict[str, Any]:
+def _without_location(value: Mapping[str, Any]) -> Mapping[str, Any]:
     """Reduce an attachment reference to its hash, so that its location does not affect the digest."""
     return {ATTACHED: value[ATTACHED]} if ATTACHED in value else value
 
@@ -171,7 +171,7 @@ def _canonical(value: object) -> Iterator[str]:
             yield item
         elif isinstance(item, _ContainerEnd):
             inside.discard(item.key)
-        elif isinstance(item, dict | list | tuple | set | frozenset):
+        elif isinstance(item, dict | frozendict | list | tuple | set | frozenset):
             if id(item) in inside:
                 yield '"<cycle>"'
                 continue
@@ -184,7 +184,7 @@ def _canonical(value: object) -> Iterator[str]:
 
 def _pieces(container: Any) -> Iterator[object]:
     """Yield a container's punctuation and keys as tokens, interleaved with its values."""
-    if isinstance(container, dict):
+    if isinstance(container, dict | frozendict):
         yield _Token("{")
         container = _without_location(container)
         pairs = sorted(((_key(key), inner) for key, inner in container.items()), key=lambda pair: pair[0])

@@ -247,6 +247,19 @@ def rewrite(adapter: Adapter, value: Any) -> Any:
     return write(adapter, typed(adapter, value))
 
 
+def rewrite_thawed(adapter: Adapter, value: Any) -> Any:
+    """Like `rewrite`, for a value that no message has carried. A message would turn each mapping into a `dict`."""
+    return rewrite(adapter, _thaw(value))
+
+
+def _thaw(value: Any, levels_left: int = 20) -> Any:
+    if levels_left and isinstance(value, Mapping):
+        return {key: _thaw(part, levels_left - 1) for key, part in value.items()}
+    if levels_left and type(value) in (list, tuple):
+        return type(value)(_thaw(part, levels_left - 1) for part in value)
+    return value
+
+
 def rewrite_as_sent(adapter: Adapter, value: Any) -> Any:
     """Normalize a received value to the form that a producer sends."""
     return write_marked(adapter, typed(adapter, value))

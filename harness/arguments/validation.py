@@ -25,7 +25,7 @@ from harness.arguments.serialization import (
     Adapter,
     readable,
     restore_decimals,
-    rewrite,
+    rewrite_thawed,
     typed,
     write_exactly,
     write_marked,
@@ -136,7 +136,7 @@ class Signature:
             )
         if validate:
             _reject_unannotated(handler, sent, injected)
-            sent = [hints.allow_none_default(p) for p in sent]
+            sent = [hints.allow_none_default(hints.allow_sentinels(p)) for p in sent]
         else:
             sent = [p if _has_attached(p.annotation) else p.replace(annotation=Any) for p in sent]
         adapter = _build_call_adapter(handler, sent)
@@ -383,7 +383,8 @@ class Signature:
     def written(self) -> inspect.Signature:
         """The `sent` signature with its default values serialized."""
         parameters = self.sent.parameters.values()
-        defaults = self.each((), {p.name: p.default for p in parameters if p.default is not p.empty}, rewrite)[1]
+        declared = {p.name: p.default for p in parameters if p.default is not p.empty}
+        defaults = self.each((), declared, rewrite_thawed)[1]
         return self.sent.replace(parameters=[p.replace(default=defaults.get(p.name, p.default)) for p in parameters])
 
     def find_missing_injected(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
@@ -595,7 +596,8 @@ def _build_adapter(handler: Handler | None, what: str, annotation: Any) -> Adapt
         raise SignatureError(
             f"{_name(handler)}: pydantic cannot build a schema for {what} ({str(error).splitlines()[0]}). "
             "Annotate it with a serializable type (a number, str, list, dict, date, dataclass or pydantic model), or "
-            "set validate=False. An injected type such as Session must not be optional."
+            "set validate=False. An injected type such as Session must not be optional, and a sentinel inside "
+            "another type must be written as Literal[NAME]."
         ) from error
 
 

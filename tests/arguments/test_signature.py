@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Optional, Unpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import AfterValidator, BaseModel, Field, PositiveInt
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, PositiveInt
 from typing_extensions import TypedDict
 
 from harness.arguments.validation import Signature
@@ -448,3 +448,40 @@ def test_scalar_with_a_field_is_still_validated():
     assert signature.validate((), {}) == ((), {"a": 5})
     with pytest.raises(InvalidPayload):
         signature.validate((0,), {})
+
+
+UNSET = sentinel("UNSET")
+
+
+def test_union_accepts_its_sentinel() -> None:
+    def handler(days: int | UNSET = UNSET) -> None: ...
+
+    signature = Signature.of(handler, INJECTED)
+    assert signature.validate([], {}) == ((), {})
+    assert signature.validate(["3"], {}) == ((3,), {})
+    assert signature.validate([UNSET], {}) == ((UNSET,), {})
+    with pytest.raises(InvalidPayload):
+        signature.validate(["UNSET"], {})
+
+
+def test_refusal_of_a_nested_sentinel_names_a_fix_that_works() -> None:
+    def refused(days: list[int | UNSET]) -> None: ...
+
+    def fixed(days: list[int | Literal[UNSET]]) -> None: ...
+
+    with pytest.raises(SignatureError, match=r"Literal\[NAME\]"):
+        Signature.of(refused, INJECTED)
+    assert Signature.of(fixed, INJECTED).validate([["3"]], {}) == (([3],), {})
+
+
+def test_check_undoes_an_edit_inside_a_frozendict() -> None:
+    def to_cents(order: Any) -> Any:
+        order["line"]["price"] *= 100
+        return order
+
+    def handler(order) -> None: ...
+
+    handler.__annotations__["order"] = Annotated[Any, BeforeValidator(to_cents)]
+    order = frozendict(line={"price": 2})
+    assert Signature.of(handler, INJECTED).check([order], {}) == (({"line": {"price": 200}},), {})
+    assert order == {"line": {"price": 2}}
