@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import lru_cache, partial
 from itertools import chain, islice, repeat
-from operator import is_, itemgetter
+from operator import is_
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -37,6 +37,8 @@ _MAX_OBJECTS = _MAX_ITEMS = 100
 _MANY = 8
 _CALLABLES = (FunctionType, MethodType, partial)
 _COLLECTIONS = (list, set, dict, tuple, deque)
+_SEQUENCES = (list, set, tuple, deque)
+_VALUES: type = type({}.values())
 _MISSING = object()
 _NO_NAMES = frozenset[str]()
 #: A callback that uses one of these drains a buffer, which the handler is expected to change.
@@ -48,8 +50,6 @@ _SCALARS = frozenset((str, int, float, bool, bytes, type(None), ModuleType))
 
 #: The name of an object, for messages, and the object.
 _Reference = tuple[str, Any]
-_get_name = itemgetter(0)
-_get_object = itemgetter(1)
 _Names = dict[str, set[str]]
 
 
@@ -70,6 +70,46 @@ class _Differences(NamedTuple):
     collections: list[str]
 
 
+class _Sample(NamedTuple):
+    """The first items of a collection, and the references to those that the search follows."""
+
+    name: str
+    items: list[Any]
+    callables: list[_Reference]
+    holders: list[_Reference]
+
+
+class _Samples:
+    """The latest sample of each large collection. Callbacks over one collection share it while it is unchanged."""
+
+    def __init__(self) -> None:
+        self._latest: dict[int, _Sample] = {}
+
+    def take(self, name: str, collection: Any) -> _Sample:
+        """Return a sample of a list, set, tuple or deque."""
+        latest = self._latest.get(id(collection))
+        is_alike = latest is not None and (latest.name, len(latest.items)) == (name, min(len(collection), _MAX_ITEMS))
+        if latest is not None and is_alike and _are_identical(latest.items, collection):
+            return latest
+        items = list(islice(collection, _MAX_ITEMS))
+        return self._keep(collection, _Sample(name, items, *_sort_references(zip(repeat(name), items))))
+
+    def share_pairs(self, mapping: Any, pairs: list[Any]) -> list[Any]:
+        """Return the first items of a dictionary, or an earlier list of the same keys and values."""
+        latest = self._latest.get(id(mapping))
+        is_alike = latest is not None and (latest.name, len(latest.items)) == ("", len(pairs))
+        if latest is not None and is_alike and _are_identical(chain(*latest.items), chain(*pairs)):
+            return latest.items
+        return self._keep(mapping, _Sample("", pairs, [], [])).items
+
+    def _keep(self, collection: Any, sample: _Sample) -> _Sample:
+        if len(self._latest) >= _MAX_OBJECTS:
+            self._latest.clear()
+        if len(sample.items) >= _MANY:
+            self._latest[id(collection)] = sample
+        return sample
+
+
 class _Recording:
     """The state of some of the objects that a callback leads to.
 
@@ -79,9 +119,10 @@ class _Recording:
         fields: The name, place, key and value of each field that the callback reads, and might save if restored.
     """
 
-    __slots__ = ("collections", "fields", "has_models", "names", "values")
+    __slots__ = ("collections", "fields", "has_models", "names", "samples", "values")
 
-    def __init__(self, names: _Names) -> None:
+    def __init__(self, names: _Names, samples: _Samples) -> None:
+        self.samples = samples
         self.names = {instruction: set(used) for instruction, used in names.items()}
         self.values: list[tuple[Any, dict[Any, object]]] = []
         self.collections: list[tuple[str, Any, int, list[Any]]] = []
@@ -94,26 +135,26 @@ class _Recording:
         if id(value) in visited:
             return 0
         visited[id(value)] = value
-        references = list(self._record(name, value))
-        # Not isinstance(), which would evaluate a lazy proxy.
-        if len(references) >= _MANY and all(map(_holds_state, set(map(type, map(_get_object, references))))):
-            pending.extend(references)
-            return len(references)
-        appended = 0
-        for found in references:
-            kind = type(found[1])
-            if kind in _CALLABLES:  # functions come first: their code shows which parts of the other objects matter
-                pending.appendleft(found)
-            elif _holds_state(kind):
-                pending.append(found)
-                appended += 1
-        return appended
+        kind = type(value)  # not isinstance(), which would evaluate a lazy proxy
+        if kind in _SEQUENCES:
+            sample = self.samples.take(name, value)
+            if not self.names["LOAD_ATTR"] & _DRAINS:
+                self.collections.append((name, value, len(value), sample.items))
+            callables, holders = sample.callables, sample.holders
+        else:
+            callables, holders = _sort_references(self._record(name, value))
+        pending.extendleft(callables)  # functions come first: their code shows which parts of the other objects matter
+        pending.extend(holders)
+        return len(holders)
 
     def compare(self) -> _Differences:
         """Find what the handler has changed since."""
-        changes = (
-            _Change(place, key, old, _read(place, key)) for place, values in self.values for key, old in values.items()
-        )
+        changes = [
+            _Change(place, key, old, new)
+            for place, values in self.values
+            for key, old in values.items()
+            if (new := _read(place, key)) is not old
+        ]
         return _Differences(
             list(filter(_needs_restoring, changes)),
             [name for name, place, key, old in self.fields if not _equal(place.get(key, old), old)],
@@ -162,6 +203,8 @@ class _Recording:
                 kept = {key: item for key, item in sample if key not in assigned and ANY_KEY not in assigned}
                 self.values.append((value, kept))
             pairs = [(key, _MISSING) for key, _ in sample] if is_restorable else sample
+            if is_dict:
+                pairs = self.samples.share_pairs(value, pairs)
             self.collections.append((name, value, len(value), pairs))
         if is_dict:  # a callback that names some of the keys is taken to read only those
             named = [item for key, item in sample if type(key) is str and key in self.names.get("LOAD_CONST", ())]
@@ -212,27 +255,29 @@ class _Contents:
     """The current contents of some objects. Comparing them is far cheaper than recording them again."""
 
     def __init__(self, objects: Iterable[Any], slots: list[tuple[Any, str]]) -> None:
-        self._objects = list(objects)
+        #: The objects whose class can change.
+        self._objects: list[Any] = []
         #: The collections, and the views of dictionaries, that are compared in full.
         self._short: list[Collection[Any]] = []
         #: Those of which only the first items are.
         self._long: list[Collection[Any]] = []
         self._owners: list[Any] = []
         self._slots = slots
-        for each in self._objects:
+        for each in objects:
             self._add(each)
-        self._sized = [*self._short, *self._long]
+        # A dictionary's values are as many as its keys.
+        self._sized = [each for each in (*self._short, *self._long) if type(each) is not _VALUES]
         self._lengths = list(map(len, self._sized))
         self._held = list(self._list_held())
 
     def is_unchanged(self) -> bool:
         """Return whether each object still holds the very same objects."""
-        return list(map(len, self._sized)) == self._lengths and all(
-            map(is_, self._list_held(), self._held, strict=False)
-        )
+        return list(map(len, self._sized)) == self._lengths and _are_identical(self._list_held(), self._held)
 
     def _add(self, value: Any) -> None:
         kind = type(value)
+        if kind not in _COLLECTIONS:
+            self._objects.append(value)
         if issubclass(kind, _COLLECTIONS):
             parts: list[Any] = [dict.keys(value), dict.values(value)] if issubclass(kind, dict) else [value]
             is_short = kind in _COLLECTIONS and len(value) <= _MAX_ITEMS  # a subclass may yield more than its length
@@ -269,7 +314,6 @@ class _Rest:
         self._is_cut_short = self._steps <= len(self._start) and len(visited) == _MAX_OBJECTS
         if self._is_cut_short:
             del self._start[self._steps :]
-        self._start_names = list(map(_get_name, self._start))
         objects = [value for key, value in visited.items() if key not in self._skipped]
         self._skipped &= self._seen
         self.functions = [each for each in objects if type(each) is FunctionType]
@@ -287,12 +331,15 @@ class _Rest:
             return False
         if len(pending) < len(self._start) or (len(pending) > len(self._start) and not self._is_cut_short):
             return False
-        return (
-            self._seen.intersection(visited) == self._skipped
-            and all(map(is_, map(_get_object, self._start), map(_get_object, pending), strict=False))
-            and list(map(_get_name, islice(pending, len(self._start)))) == self._start_names
-            and self._contents.is_unchanged()
-        )
+        if self._seen.intersection(visited) != self._skipped or not self._starts_with(pending):
+            return False
+        return self._contents.is_unchanged()
+
+    def _starts_with(self, pending: deque[_Reference]) -> bool:
+        if _are_identical(self._start, pending):  # as they are if they come from a shared sample
+            return True
+        pairs = zip(self._start, pending, strict=False)
+        return all(value is other and name == other_name for (name, value), (other_name, other) in pairs)
 
 
 class Recorded:
@@ -301,28 +348,14 @@ class Recorded:
     def __init__(self) -> None:
         #: The latest `_Rest` for each set of names.
         self.rests: dict[object, _Rest] = {}
+        self.samples = _Samples()
         self._globals = _NO_GLOBALS
-        self._samples: dict[int, list[Any]] = {}
 
     def share_globals(self, found: Globals) -> Globals:
         """Return `found`, or the previous snapshot's equal."""
         if not found.is_same(self._globals):
             self._globals = found
         return self._globals
-
-    def share_samples(self, recording: _Recording) -> None:
-        """Replace the recording's long samples with those of the previous snapshot that hold the same objects."""
-        earlier = self._samples
-        self._samples = {}
-        for index, (name, value, length, sample) in enumerate(recording.collections):
-            if len(sample) < _MANY:
-                continue
-            shared = earlier.get(id(value), [])
-            if len(shared) == len(sample) and all(map(is_, shared, sample, strict=False)):
-                recording.collections[index] = (name, value, length, shared)
-            else:
-                shared = sample
-            self._samples[id(value)] = shared
 
 
 #: The differences that were found at one moment. The snapshots that are settled together share it.
@@ -352,7 +385,6 @@ class Snapshot:
         self._globals = Globals(functions)
         if recorded is not None:
             self._globals = recorded.share_globals(self._globals)
-            recorded.share_samples(self._recordings[0])
         self._context = copy_context() if context is None else context
         self._has_models = any(each.has_models for each in self._recordings)
         self._record_thread_locals(self._recordings[-1].names)
@@ -360,7 +392,7 @@ class Snapshot:
 
     def _record_references(self, recorded: Recorded | None) -> tuple[list[_Recording], list[FunctionType]]:
         """Record the objects that the callback leads to. Also return the functions among them."""
-        own = _Recording({"LOAD_ATTR": {"__call__"}})
+        own = _Recording({"LOAD_ATTR": {"__call__"}}, recorded.samples if recorded else _Samples())
         pending: deque[_Reference] = deque([("the callback", self.callback)])
         visited: dict[int, object] = {}
         first_of_many = None
@@ -374,14 +406,14 @@ class Snapshot:
         key = tuple((instruction, frozenset(used)) for instruction, used in own.names.items())
         rest = recorded.rests.get(key)
         if rest is None or not rest.is_same(pending, visited):
-            rest = recorded.rests[key] = _Rest(_Recording(own.names), pending, visited)
+            rest = recorded.rests[key] = _Rest(_Recording(own.names, own.samples), pending, visited)
         return [own, rest.recording], functions + rest.functions
 
     def _record_thread_locals(self, names: _Names) -> None:
         """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
         if not find_thread_locals() or "__dict__" in names["LOAD_ATTR"] or "vars" in names.get("LOAD_GLOBAL", ()):
             return
-        reader = _Recording(names)
+        reader = _Recording(names, _Samples())
         for local in find_thread_locals():
             if type(local) is not threading.local:
                 reader.read_methods(type(local))
@@ -428,9 +460,24 @@ class Snapshot:
             return result
 
 
-def _holds_state(kind: type) -> bool:
-    """Return whether the objects of a class are recorded for their data."""
-    return kind not in _SCALARS and kind not in _CALLABLES and not issubclass(kind, type)
+def _sort_references(references: Iterable[_Reference]) -> tuple[list[_Reference], list[_Reference]]:
+    """Return the references to functions, and those to objects that are recorded for their data."""
+    callables = []
+    holders = []
+    for found in references:
+        kind = type(found[1])
+        if kind in _SCALARS:
+            continue
+        if kind in _CALLABLES:
+            callables.append(found)
+        elif not issubclass(kind, type):
+            holders.append(found)
+    return callables, holders
+
+
+def _are_identical(first: Iterable[object], second: Iterable[object]) -> bool:
+    """Return whether both have the very same objects, as far as the shorter one goes."""
+    return all(map(is_, first, second, strict=False))
 
 
 def _compare_all(recordings: Sequence[_Recording], compared: Compared) -> list[_Differences]:
@@ -466,7 +513,7 @@ def _is_closeable(value: object) -> bool:
 def _needs_restoring(change: _Change) -> bool:
     if change.key == "fields_cache":  # `old` is a copy
         return not _equal(change.old, change.new)
-    return change.new is not change.old and (change.new is not _MISSING or change.key == "cell_contents")
+    return change.new is not _MISSING or change.key == "cell_contents"
 
 
 def _has_only_grown(collection: Any, length: int, sample: list[Any]) -> bool:
@@ -477,7 +524,7 @@ def _has_only_grown(collection: Any, length: int, sample: list[Any]) -> bool:
         return all(key in collection and (old is _MISSING or _equal(collection[key], old)) for key, old in sample)
     if isinstance(collection, set):
         return collection.issuperset(sample)
-    return all(map(is_, collection, sample, strict=False)) or all(map(_equal, collection, sample, strict=False))
+    return _are_identical(collection, sample) or all(map(_equal, collection, sample, strict=False))
 
 
 def _equal(first: object, second: object) -> bool:
