@@ -113,6 +113,11 @@ def mentions(sql: str, table: str) -> bool:
     return bool(re.search(rf"(?<!\w){re.escape(table.rpartition('.')[2])}(?!\w)", sql, re.IGNORECASE))
 
 
+def quote_literal(value: str) -> str:
+    """Return a string literal that means the same under any `standard_conforming_strings`."""
+    return "E'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
 def _inspect(sql: str) -> Traits:
     code = _OPAQUE.sub(" ", sql).lower()
     effect = Effect.none

@@ -157,7 +157,7 @@ def ignore_errors() -> Iterator[None]:
 
 def _abort(raw: Any) -> None:
     """Try to end a transaction that a signal has interrupted, so that the application keeps its session."""
-    with suppress(Exception):
+    with suppress(Exception):  # the caller closes a connection that stays busy
         if get_status(raw) == TxStatus.BUSY:  # only psycopg 3 runs signal handlers during a statement
             raw.cancel()
             while raw.pgconn.get_result() is not None:

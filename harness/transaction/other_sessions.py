@@ -48,7 +48,7 @@ def discard_changes(session: Session) -> None:
     """Roll a session back. If its driver cannot be reached from here, at least drop its objects."""
     try:
         session.rollback()
-    except Exception:
+    except Exception:  # an asyncio driver needs its event loop
         with suppress(Exception):  # the session may be unusable, and its cleanup must not replace the outcome
             session.expunge_all()
 

@@ -224,11 +224,8 @@ def without_client_escapes() -> Iterator[None]:
 
     A worker with another encoding would not find such an ID or queue. Unlike a failure, a send can be rejected.
     """
-    token = _IS_SENDING.set(True)
-    try:
+    with _IS_SENDING.set(True):
         yield
-    finally:
-        _IS_SENDING.reset(token)
 
 
 def build_cut_length(characters: int) -> str:

@@ -28,7 +28,7 @@ class CancelRequest:
         self.is_pending = True
         try:
             start_native_thread(partial(self._run, _prepare(connection)))
-        except Exception:
+        except Exception:  # the connection has been closed, or no thread can start
             self.is_pending = False
 
     def _run(self, send: Callable[[], object]) -> None:

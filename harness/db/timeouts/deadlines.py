@@ -25,21 +25,15 @@ _EVERY = 0.25
 @contextmanager
 def time_limit(seconds: float | None) -> Iterator[None]:
     """Set `TIMEOUT` for the block."""
-    token = TIMEOUT.set(seconds)
-    try:
+    with TIMEOUT.set(seconds):
         yield
-    finally:
-        TIMEOUT.reset(token)
 
 
 @contextmanager
 def limit_lock_waits(seconds: float) -> Iterator[None]:
     """Set `LOCK_TIMEOUT` for the block."""
-    token = LOCK_TIMEOUT.set(seconds)
-    try:
+    with LOCK_TIMEOUT.set(seconds):
         yield
-    finally:
-        LOCK_TIMEOUT.reset(token)
 
 
 def apply_time_limit(dialect: Any) -> None:

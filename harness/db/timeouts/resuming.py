@@ -23,11 +23,8 @@ class DefaultTimeout(int):
 @contextmanager
 def wait_for_resume(*, enabled: bool = True) -> Iterator[None]:
     """Give the connections that the block opens `RESUME_TIMEOUT`, unless the user has set a timeout."""
-    token = WAITS_FOR_RESUME.set(enabled)
-    try:
+    with WAITS_FOR_RESUME.set(enabled):
         yield
-    finally:
-        WAITS_FOR_RESUME.reset(token)
 
 
 def connect_when_resumed(connect: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

@@ -110,7 +110,7 @@ def open_connections() -> dict[int, tuple[int, int]]:
                 state = os.fstat(int(name))
                 if stat.S_ISSOCK(state.st_mode) and _is_connection(int(name)):
                     found[int(name)] = (state.st_dev, state.st_ino)
-    except OSError:
+    except OSError:  # the system cannot list descriptors
         pass
     finally:
         socket.setdefaulttimeout(default)

@@ -15,9 +15,10 @@ from sqlalchemy.orm.attributes import instance_state
 
 from harness.db.dbapi.drivers import TxStatus, get_status
 from harness.features.once.origins import find_foreign_origin, list_open_sessions
+from harness.transaction.misuse.probes import has_transaction_id
+from harness.transaction.misuse.routed_writes import list_connections
 from harness.transaction.other_sessions import has_changes
 
-_HAS_WRITTEN = "SELECT pg_current_xact_id_if_assigned() IS NOT NULL"
 
 
 def create_restore_point(owner: Session | Connection, connection: Connection, task_id: str) -> RestorePoint:
@@ -102,29 +103,24 @@ class StepSavepoint:
 RestorePoint = TransactionStart | StepSavepoint
 
 
-def _get_connections(session: Session) -> dict[Any, Any]:
-    """Return the session's `(connection, transaction, whether it commits that, …)`, by connection and by engine."""
-    root = session.get_transaction()
-    return {} if root is None else root._connections
-
-
 def _find_session(connection: Connection) -> Session | None:
-    return next((each for each in list_open_sessions() if connection in _get_connections(each)), None)
+    return next((each for each in list_open_sessions() if connection in list_connections(each)), None)
 
 
 def _has_begun(session: Session, connection: Connection) -> bool:
     """Return whether the session has begun the connection's transaction, as opposed to joining it."""
-    _, transaction, commits, _ = _get_connections(session)[connection]
+    root: Any = session.get_transaction()
+    _, transaction, commits, _ = root._connections[connection]
     return commits and transaction is connection.get_transaction() and session.join_transaction_mode != "control_fully"
 
 
 def _has_other_connection(session: Session, connection: Connection) -> bool:
-    return any(other is not connection for other, *_ in _get_connections(session).values())
+    return bool(list_connections(session) - {connection})
 
 
 def _has_written(connection: Connection) -> bool:
     is_idle = get_status(connection.connection.dbapi_connection) == TxStatus.IDLE
-    return not is_idle and bool(connection.exec_driver_sql(_HAS_WRITTEN).scalar())
+    return not is_idle and has_transaction_id(lambda sql: list(connection.exec_driver_sql(sql)))
 
 
 def _list_inserted(session: Session) -> list[Any]:

@@ -81,7 +81,7 @@ def _has_own_id(call: object) -> bool:
 def get_default_session(harness: Runtime, usage: str) -> Any:
     """Return the running job's session, or else Django's connection. `usage` is the call for the error to suggest."""
     if (transaction := job_transaction(harness)) is not None:
-        return transaction.inject() if transaction.is_async else transaction.handle
+        return transaction.inject() if transaction.is_async else transaction.session
     if harness.settings.database is None:
         raise UsageError(f'A session is required outside a job, unless database="django": harness.{usage}.')
     from django.db import connections

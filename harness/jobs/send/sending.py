@@ -151,7 +151,7 @@ def redirect_to_session(harness: Runtime, session: Any) -> AbstractContextManage
     if is_django(session):
         capture_on_commit()
         alias = session.alias
-    elif (transaction := job_transaction(harness)) and transaction.django_alias and session is transaction.handle:
+    elif (transaction := job_transaction(harness)) and transaction.django_alias and session is transaction.session:
         alias = transaction.django_alias
     return redirect(harness, sink, alias)
 

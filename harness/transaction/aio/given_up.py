@@ -8,7 +8,6 @@ import asyncio
 import inspect
 from typing import Any
 
-_AS_COMPLETED = ("as_completed.", "_AsCompletedIterator.")
 
 
 def is_given_up(future: asyncio.Future[Any]) -> bool:
@@ -16,7 +15,7 @@ def is_given_up(future: asyncio.Future[Any]) -> bool:
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if getattr(callback, "__module__", None) != "asyncio.tasks":
             continue
-        if callback.__qualname__.startswith(_AS_COMPLETED):
+        if callback.__qualname__.startswith("_AsCompletedIterator."):
             return True
         if callback.__qualname__.startswith("gather."):
             outer = inspect.getclosurevars(callback).nonlocals.get("outer")

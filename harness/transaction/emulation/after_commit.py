@@ -3,11 +3,13 @@
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.transaction.before_commit import is_ours
 from harness.transaction.guesses import Snapshot
 
 
@@ -28,6 +30,7 @@ def defer_after_commit(
     return lambda: setattr(dispatch, "after_commit", listeners)
 
 
+@dataclass(eq=False, repr=False)
 class _DeferredEvent:
     """Replaces a listener collection, because SQLAlchemy has no hook for postponing an event.
 
@@ -35,21 +38,14 @@ class _DeferredEvent:
     have seen: context variables, loaded attributes, and the collections that other listeners stored on the session.
     """
 
-    def __init__(
-        self,
-        listeners: Any,
-        queue: list[Callable[[], object]],
-        closures: list[Snapshot],
-        on_event: Callable[[Session], None] | None,
-    ) -> None:
-        self._on_event = on_event
-        self._listeners = listeners
-        self._queue = queue
-        self._closures = closures
-        self._stored: dict[tuple[int, Any], Any] = {}
-        #: For each queued event, the `__dict__` of every loaded object and a copy of it.
-        self._snapshots: deque[list[tuple[Any, Any]]] = deque()
-        self._filled: dict[tuple[int, str], Any] = {}
+    _listeners: Any
+    _queue: list[Callable[[], object]]
+    _closures: list[Snapshot]
+    _on_event: Callable[[Session], None] | None
+    _stored: dict[tuple[int, Any], Any] = field(default_factory=dict)
+    #: For each queued event, the `__dict__` of every loaded object and a copy of it.
+    _snapshots: deque[list[tuple[Any, Any]]] = field(default_factory=deque)
+    _filled: dict[tuple[int, str], Any] = field(default_factory=dict)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._listeners, name)
@@ -58,7 +54,7 @@ class _DeferredEvent:
         if self._on_event is not None:
             self._on_event(session)
         loaded = []
-        if not all(getattr(listener, "__module__", "").startswith("harness.") for listener in self._listeners):
+        if not all(map(is_ours, self._listeners)):
             self._keep_collections(session)
             states = session.identity_map.all_states() if session.expire_on_commit else []
             loaded = [(state.dict, dict(state.dict)) for state in states if not state.expired]
@@ -74,7 +70,7 @@ class _DeferredEvent:
         self._queue.extend(calls)
 
     def _bind(self, listener: Callable[..., object], context: Context) -> Callable[..., object]:
-        if getattr(listener, "__module__", "").startswith("harness."):
+        if is_ours(listener):
             return partial(context.run, listener)
         snapshot = Snapshot(listener)
         snapshot.take(context)

@@ -18,7 +18,7 @@ class DjangoObserver(JobObserver):
 
     def __init__(self, transaction: JobTransaction, is_in_block: Callable[[], bool]) -> None:
         super().__init__(transaction)
-        self._in_block = is_in_block
+        self._is_in_block = is_in_block
         #: The callbacks of the handler's current outermost block.
         self._block_snapshots: list[Snapshot] = []
         self._recorded = Recorded()
@@ -26,10 +26,6 @@ class DjangoObserver(JobObserver):
         self._settings = SettingsSwitcher(transaction.raw.run)
         self._scope = SettingsScope()
         transaction.raw.before_send = lambda: self._settings.switch(self._scope)  # type: ignore[attr-defined]
-
-    @property
-    def _is_in_block(self) -> bool:
-        return self._in_block()
 
     def before_statement(self, sql: str, traits: Traits) -> None:
         self.tenant_settings.note(sql, traits, None)  # such as those of `harness_on_begin`
@@ -56,10 +52,10 @@ class DjangoObserver(JobObserver):
         if get_status(raw) != TxStatus.OPEN or sql.startswith(("ROLLBACK TO", "RELEASE")):
             return False
         self._settings.switch(self._scope)
-        ends_here = traits.sets_local and not self._is_in_block and not traits.only_sets
-        is_scoped = ends_here or (traits.sets_local and self._is_in_block)
+        ends_here = traits.sets_local and not self._is_in_block() and not traits.only_sets
+        is_scoped = ends_here or (traits.sets_local and self._is_in_block())
         for name, local in find_changes(sql, traits, parameters) if is_scoped or self._settings.in_use else ():
-            if (local and is_scoped and (name or self._is_in_block)) or self._settings.is_tracked(name):
+            if (local and is_scoped and (name or self._is_in_block())) or self._settings.is_tracked(name):
                 self._settings.track(self._scope, name, local=local and is_scoped)
         return ends_here
 
@@ -78,7 +74,7 @@ class DjangoObserver(JobObserver):
     def record_callback(self, callback: Callable[[], object]) -> Snapshot:
         """Return a stand-in for an `on_commit` callback, which restores the state that a plain task would see."""
         snapshot = Snapshot(callback, find_caller())
-        if self._is_in_block:
+        if self._is_in_block():
             self._block_snapshots.append(snapshot)
         else:
             snapshot.take(recorded=self._recorded)

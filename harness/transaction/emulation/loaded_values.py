@@ -17,7 +17,7 @@ def may_hold_objects(result: Any) -> bool:
     """Return whether a result has anything but built-in types. `marshal` tells ten times faster than `json`."""
     try:
         marshal.dumps(result)
-    except Exception:
+    except Exception:  # usually ValueError, but a buffer's own code can raise anything
         return True
     return False
 

@@ -121,9 +121,8 @@ class SessionsObserver(JobObserver):
             super().note_object(session, state)
 
     def _uses_engine(self, session: Session) -> bool:
-        binds: list[Engine | Connection] = list(
-            getattr(session, "binds", vars(session).get("_Session__binds", {})).values()
-        )
+        by_mapper = getattr(session, "binds", vars(session).get("_Session__binds", {}))
+        binds: list[Engine | Connection] = list(by_mapper.values())
         if session.bind is not None:
             binds.append(session.bind)
         with suppress(Exception):  # the application's get_bind() may require a mapper, a shard or a tenant

@@ -20,14 +20,10 @@ The rest of the package imports only the names in `__all__`, from here. Each is 
 that only sends jobs needs few of them.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from harness.transaction.guesses.closures import Compared, Recorded, Snapshot
-    from harness.transaction.guesses.ownership import get_package, is_application
-    from harness.transaction.guesses.soft_limit import SoftLimit, run_handler
-    from harness.transaction.guesses.tasks import AWAIT_RULE, CANCELLED, JobTasks, note_transaction_use
+lazy from harness.transaction.guesses.closures import Compared, Recorded, Snapshot
+lazy from harness.transaction.guesses.ownership import get_package, is_application
+lazy from harness.transaction.guesses.soft_limit import SoftLimit, run_handler
+lazy from harness.transaction.guesses.tasks import AWAIT_RULE, CANCELLED, JobTasks, note_transaction_use
 
 __all__ = [
     "AWAIT_RULE",
@@ -42,16 +38,3 @@ __all__ = [
     "note_transaction_use",
     "run_handler",
 ]
-_MODULES = {
-    **dict.fromkeys(("Compared", "Recorded", "Snapshot"), "closures"),
-    **dict.fromkeys(("get_package", "is_application"), "ownership"),
-    **dict.fromkeys(("SoftLimit", "run_handler"), "soft_limit"),
-    **dict.fromkeys(("AWAIT_RULE", "CANCELLED", "JobTasks", "note_transaction_use"), "tasks"),
-}
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        if name not in _MODULES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

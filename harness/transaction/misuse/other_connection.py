@@ -58,21 +58,15 @@ _STALE_READ = (
 @contextmanager
 def allow_stale_reads() -> Iterator[None]:
     """Let the block read, through other connections, what the job has written."""
-    token = STALE_READS_ALLOWED.set(True)
-    try:
+    with STALE_READS_ALLOWED.set(True):
         yield
-    finally:
-        STALE_READS_ALLOWED.reset(token)
 
 
 @contextmanager
 def allow_enqueue(*, has_own_ids: bool) -> Iterator[None]:
     """Let the block write jobs to the inbox through any connection, if they are deduplicated."""
-    token = _HAS_OWN_IDS.set(has_own_ids)
-    try:
+    with _HAS_OWN_IDS.set(has_own_ids):
         yield
-    finally:
-        _HAS_OWN_IDS.reset(token)
 
 
 @dataclass(slots=True)
@@ -284,14 +278,11 @@ class OtherConnection:
         self.observer.foreign_locks = None
 
     def _run(self, sql: str) -> list[Any]:
-        cursor = batching.open_cursor(self.raw)
-        try:
+        with closing(batching.open_cursor(self.raw)) as cursor:
             cursor.execute(sql)
             while batching.is_psycopg(self.raw) and cursor.nextset():
                 pass
             return list(cursor.fetchall()) if cursor.description else []
-        finally:
-            cursor.close()
 
 
 def _misses_rows(here: DryRunResult, in_job: DryRunResult) -> bool:

@@ -59,11 +59,9 @@ class EngineConnections(AppConnections):
 
 def can_reuse(engine: Engine, database: Database) -> bool:
     """Return whether an application's engine keeps idle connections on which `database` can work."""
-    is_alike = engine.dialect.driver == database.engine.dialect.driver and _describe(engine.url) == _describe(
-        database.url
-    )
+    is_alike = _describe(engine, engine.url) == _describe(database.engine, database.url)
     return is_alike and not engine.dialect.is_async and isinstance(engine.pool, QueuePool)
 
 
-def _describe(url: URL) -> tuple[object, ...]:
-    return url.username, url.host, url.port, url.database, url.query.get("host")
+def _describe(engine: Engine, url: URL) -> tuple[object, ...]:
+    return engine.dialect.driver, url.username, url.host, url.port, url.database, url.query.get("host")

@@ -23,13 +23,9 @@ from harness.db.timeouts.resuming import WAITS_FOR_RESUME
 from harness.db.urls import DRIVERS
 from harness.schema.duties import DUTY, may_perform
 
+_SAME_NAMES = ("host", "port", "user", "password", "passfile", "target_session_attrs")
 #: The connection arguments of asyncpg that libpq has too, and their names there.
-_ASYNCPG_TO_LIBPQ = {
-    name: name for name in ("host", "port", "user", "password", "passfile", "target_session_attrs")
-} | {
-    "database": "dbname",
-    "ssl": "sslmode",
-}
+_ASYNCPG_TO_LIBPQ = {name: name for name in _SAME_NAMES} | {"database": "dbname", "ssl": "sslmode"}
 _ROLE_OPTION = re.compile(r"(?:-c\s*|--)role=(\S+)")
 _USE_URL = (
     "The harness's own connections cannot use the engine's {}, and use its URL instead. Give create_async_engine() a "
