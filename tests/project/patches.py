@@ -211,7 +211,7 @@ INSPECTIONS = (
     Inspection(
         [
             "db/dbapi/executing.py",
-            "db/timeouts/cancel_request.py",
+            "db/timeouts/cancel.py",
             "worker/stopping/listener.py",
             "worker/stopping/reports.py",
         ],

@@ -20,7 +20,6 @@ from harness.transaction.misuse.routed_writes import list_connections
 from harness.transaction.other_sessions import has_changes
 
 
-
 def create_restore_point(owner: Session | Connection, connection: Connection, task_id: str) -> RestorePoint:
     """Return the point to which the transaction returns if the attempt fails. `owner` was given to `once()`."""
     session = owner if isinstance(owner, Session) else _find_session(connection)

@@ -9,7 +9,6 @@ import inspect
 from typing import Any
 
 
-
 def is_given_up(future: asyncio.Future[Any]) -> bool:
     """Return whether a handler that has returned had stopped waiting for `future` in one of those functions."""
     for callback, _ in getattr(future, "_callbacks", None) or ():
