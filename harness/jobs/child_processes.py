@@ -6,7 +6,7 @@ Only a forked child inherits the job, and a pool's children serve many tasks. So
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
-from functools import wraps
+from functools import partial, wraps
 from multiprocessing.pool import Pool, ThreadPool
 from multiprocessing.process import BaseProcess
 from typing import Any
@@ -46,13 +46,16 @@ def watch_processes() -> None:
     @wraps(start)
     def start_for_job(process: Any) -> None:
         is_server = getattr(getattr(process, "_target", None), "__module__", None) in _SERVERS
-        if not is_server and isinstance(run := _bind(process.run), _Call):
-            process.run = run
+        # Not the bound method, which is pickled by a name that a decorator may have changed.
+        run = None if is_server else _bind(vars(process).get("run") or partial(_run, process))
+        if not isinstance(run, _Call):
+            start(process)
+            return
+        process.run = run
         try:
             start(process)
         finally:
-            if isinstance(process.run, _Call):  # it refers to the process
-                del process.run
+            del process.run  # it refers to the process
 
     @wraps(submit)
     def submit_for_job(
@@ -64,6 +67,10 @@ def watch_processes() -> None:
     ProcessPoolExecutor.submit = submit_for_job  # type: ignore[method-assign,assignment]
     for name in _POOL_METHODS:
         setattr(Pool, name, _wrap_pool_method(getattr(Pool, name)))
+
+
+def _run(process: BaseProcess) -> None:
+    type(process).run(process)
 
 
 def _wrap_pool_method(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,6 +1,8 @@
 """Tasks that hand their work to a child process. `ADAPTER` is "django" or "sqlalchemy"."""
 
+import asyncio
 import multiprocessing
+import operator
 import os
 import threading
 from concurrent.futures import ProcessPoolExecutor
@@ -110,6 +112,10 @@ def get_pool(method):
     return multiprocessing.get_context(method).Pool(1)
 
 
+class Subclass(multiprocessing.Process):
+    run = lambda self: self.work()  # noqa: E731  # as a decorator without `wraps` leaves it
+
+
 def hand_over(child, work):
     """Wait for `work` in a child such as "pool spawn". As in many programs, nobody looks at its error."""
     kind, method = child.split()
@@ -118,6 +124,13 @@ def hand_over(child, work):
         process = multiprocessing.get_context(method).Process(target=work)
         process.start()
         process.join()
+    elif kind == "subclass":
+        process = Subclass()
+        process.work = work
+        process.start()
+        process.join()
+    elif kind == "map":
+        get_pool(method).map(operator.call, [work])
     elif kind == "pool":
         get_pool(method).starmap_async(work, [()]).wait()
     else:
@@ -129,6 +142,17 @@ def atomic(child: str, work: str, block: str = "", *, job: Job):
     blocks = {"": nullcontext, "outside": job.outside_transaction, "immediately": harness.send_immediately}
     with blocks[block]():
         hand_over(child, work)
+
+
+@harness.job(name="awaits")
+async def awaits(work: str, *, job: Job):
+    await asyncio.get_running_loop().run_in_executor(get_executor("forkserver"), globals()[work], job.id)
+
+
+@harness.job(name="waits", defer_commits=True)
+def waits(child: str):
+    hand_over(child, "computes")
+    run("SELECT pg_advisory_xact_lock(1), %s::text", "")
 
 
 @harness.job(name="note", defer_commits=True)

@@ -8,6 +8,7 @@ from tests.rigs.workers import State, Worker, client, until
 
 CHILDREN = [f"{kind} {method}" for kind in ("process", "pool", "executor") for method in ("forkserver", "fork")]
 DEFAULT = "executor forkserver"
+WAITING = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
 
 
 class Parent(Worker):
@@ -46,7 +47,7 @@ def parent(servers, tmp_path_factory, request):
             worker.end()
 
 
-@pytest.mark.parametrize("child", [*CHILDREN, "executor spawn"])
+@pytest.mark.parametrize("child", [*CHILDREN, "executor spawn", "subclass forkserver", "map forkserver"])
 def test_write_of_a_child_fails_the_job(parent, child):
     refusal = parent.get_refusal(parent.run("job", child, "writes"))
     assert "children/app.py" in refusal
@@ -90,6 +91,21 @@ def test_pool_that_has_served_a_job_writes_for_other_tasks(parent, child, task):
     parent.get_refusal(parent.run("job", child, "writes"))
     parent.expect_one_write(parent.run(task, child, "writes"))
     parent.expect_one_write(parent.run(task, child, "sends"))
+
+
+def test_async_job_follows_the_same_rules(parent):
+    assert "in a child process" in parent.get_refusal(parent.run("awaits", "writes"))
+    assert parent.state.fence(parent.run("awaits", "reads")) == "done"
+
+
+def test_pool_writes_for_a_plain_task_while_a_job_is_running(parent):
+    with parent.state.engine.connect() as gate:
+        gate.exec_driver_sql("SELECT pg_advisory_lock(1)")
+        job_id = parent.client.send_task("waits", [DEFAULT]).id
+        until(lambda: parent.state.sql(WAITING))
+        parent.expect_one_write(parent.run("plain", DEFAULT, "writes"))
+        gate.exec_driver_sql("SELECT pg_advisory_unlock(1)")
+    until(lambda: parent.state.fence(job_id) == "done")
 
 
 def test_declared_effects_cover_a_send_but_no_write_to_the_database_of_the_job(parent):
