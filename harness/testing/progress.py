@@ -1,7 +1,7 @@
 """Record the progress that jobs report in a test, and cancel them at a chosen point."""
 
 from harness.db.dbapi.direct import DirectSql
-from harness.features.status.queries import Statuses
+from harness.features.status.queries import Finish, Statuses
 from harness.outcomes.status import Progress
 from harness.schema.tables import Tables
 from harness.store.fence import Key
@@ -33,10 +33,12 @@ class RecordingStatuses(Statuses):
     def lock_outcome(self, sql: DirectSql, owner: JobColumns) -> StopRequest | None:
         return super().lock_outcome(sql, owner) or self._find(owner.key)
 
-    def finish(self, sql: DirectSql, owner: JobColumns, result: bytes | None, *, unless_cancelled: bool) -> bool:
+    def finish(
+        self, sql: DirectSql, owner: JobColumns, result: bytes | None, *, unless_cancelled: bool, run: int | None = None
+    ) -> Finish:
         if unless_cancelled and owner.key in self._cancelled:
-            return False
-        return super().finish(sql, owner, result, unless_cancelled=unless_cancelled)
+            return Finish(is_stored=False, is_released=False)
+        return super().finish(sql, owner, result, unless_cancelled=unless_cancelled, run=run)
 
     def clear_request(self, sql: DirectSql, key: Key) -> None:
         self._cancelled.discard(key)

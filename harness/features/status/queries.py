@@ -16,8 +16,10 @@ from sqlalchemy.orm import Session
 from harness.db.dbapi.direct import DirectSql
 from harness.outcomes.status import Progress
 from harness.schema import capabilities
+from harness.schema.tables import Tables
 from harness.store.enqueue import Statement
 from harness.store.fence import Key
+from harness.store.leases.holders import Holder, Holders
 from harness.store.pruning import BATCH, PruneRun
 from harness.store.running.stop_requests import JOB, JobColumns, StopRequest, StopRequests, to_request
 
@@ -44,25 +46,37 @@ class Start(NamedTuple):
     replaced: str | None
 
 
+class Finish(NamedTuple):
+    """A run's end: whether its result was stored, which a cancellation prevents, and its lease was released."""
+
+    is_stored: bool
+    is_released: bool
+
+
 class Statuses(StopRequests):
     """Statements on `job_progress` and `job_outcomes`."""
+
+    def __init__(self, tables: Tables) -> None:
+        super().__init__(tables)
+        self._holders = Holders(tables.holders, tables.inbox)
 
     def require(self, session: Session | DirectSql, feature: str = "status=True") -> None:
         """Raise MissingMigration unless the current role may write to the tables."""
         capabilities.require(session, self._tables.job_outcomes, _PRIVILEGES, feature=feature)
 
-    def start(self, sql: DirectSql, owner: JobColumns, run: int, worker: str, *, binding: bool) -> Start:
-        """Record that a run has started, and forget an earlier one's progress."""
+    def start(self, sql: DirectSql, run: Holder, *, binding: bool, takes_lease: bool) -> Start:
+        """Record that a run has started, and forget an earlier one's progress. It may take its `RUN` lease too."""
+        lease = f"{self._holders.build_supersede()}; " if takes_lease else ""
         attempt = f"coalesce((SELECT attempts FROM {self._tables.inbox.fullname} WHERE {JOB}), 0) + 1"
         row = sql.first_row(
-            f"WITH started AS (INSERT INTO {self._progress} ({self._columns}, run, worker, binding, attempt) "
-            f"VALUES ({self._values}, %(run)s, %(worker)s, %(binding)s, {attempt}) "
+            f"{lease}WITH started AS (INSERT INTO {self._progress} ({self._columns}, run, worker, binding, attempt) "
+            f"VALUES ({self._values}, %(generation)s, %(worker)s, %(binding)s, {attempt}) "
             "ON CONFLICT (job_id, consumer) DO UPDATE SET run = excluded.run, worker = excluded.worker, "
             "binding = excluded.binding, attempt = excluded.attempt, attempted_at = now(), tenant = excluded.tenant, "
             "done = NULL, total = NULL, message = NULL) "
             f"SELECT request.*, (SELECT to_json(p)::text FROM {self._progress} p WHERE {JOB}) "
             f"FROM (SELECT) one LEFT JOIN ({self._get_request}) request ON true",
-            owner._asdict() | {"run": run, "worker": worker, "binding": binding},
+            run._asdict() | {"binding": binding},
         )
         return Start(to_request(row), row[2])
 
@@ -95,17 +109,21 @@ class Statuses(StopRequests):
         )
         return sql.first_row(statement, key._asdict() | progress._asdict() | {"run": run}) is not None
 
-    def finish(self, sql: DirectSql, owner: JobColumns, result: bytes | None, *, unless_cancelled: bool) -> bool:
-        """Lock the outcome row and store the result. Return False if a cancellation prevents that."""
+    def finish(
+        self, sql: DirectSql, owner: JobColumns, result: bytes | None, *, unless_cancelled: bool, run: int | None = None
+    ) -> Finish:
+        """Lock the outcome row and store the result. Also try to release the `RUN` lease of `run`."""
+        release = "SELECT WHERE false" if run is None else self._holders.build_early_release(run)
         condition = "WHERE o.cancellation IS NULL " if unless_cancelled else ""
         statement = (
-            f"INSERT INTO {self._outcomes} AS o ({self._columns}, done, result, updated_at) "
+            f"WITH stored AS (INSERT INTO {self._outcomes} AS o ({self._columns}, done, result, updated_at) "
             f"VALUES ({self._values}, true, %(result)s, clock_timestamp()) "
             "ON CONFLICT (job_id, consumer) DO UPDATE SET done = true, "
             "result = excluded.result, tenant = excluded.tenant, cancellation = NULL, binding = false, "
-            f"updated_at = excluded.updated_at {condition}RETURNING 1"
+            f"updated_at = excluded.updated_at {condition}RETURNING 1), released AS ({release}) "
+            "SELECT EXISTS (SELECT FROM stored), EXISTS (SELECT FROM released)"
         )
-        return sql.first_row(statement, owner._asdict() | {"result": result}) is not None
+        return Finish(*sql.first_row(statement, owner._asdict() | {"result": result}))
 
     def read_message(self, key: Key, letter_id: int | None) -> Statement:
         """Read a job's message and its `failures`, as JSON text, from its inbox row or else from a dead letter."""

@@ -11,7 +11,7 @@ from harness.delivery.context import Context, Failed
 from harness.delivery.progress import REPORTERS, Reporter
 from harness.delivery.steps import OptionStep
 from harness.failures.failure import Reason
-from harness.features.status.queries import Start, Statuses
+from harness.features.status.queries import Finish, Start, Statuses
 from harness.outcomes.outcome import Completed, Outcome
 from harness.outcomes.status import Progress, build_cancellation_failure
 from harness.store.fence import Key
@@ -37,16 +37,14 @@ class StatusStep(OptionStep):
         self.binding = binding
 
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Failed | None:
-        store = context.store
-        delivery = context.delivery
+        statuses = context.store.get(Statuses)
         sql = DirectSql.of(session)
-        store.get(Statuses).require(sql)
-        owner = JobColumns.of(delivery.arrival)
-        start = store.get(Statuses).start(sql, owner, context.claim, delivery.worker, binding=self.binding)
+        statuses.require(sql)
+        takes_lease = context.spec is not None and context.spec.atomic  # otherwise the claim has this lease already
+        start = statuses.start(sql, context.holder, binding=self.binding, takes_lease=takes_lease)
         if start.request:
             return _CANCELLED
-        if context.spec is not None and context.spec.atomic:  # with atomic=False, the claim has this lease already
-            store.holders.supersede(sql, context.holder)
+        if takes_lease:
             context.leases[RUN] = 1
         context.notes[Start] = start
         return None
@@ -66,13 +64,17 @@ class StatusStep(OptionStep):
     def before_commit(self, context: Context, sql: DirectSql, *, final: bool) -> Failed | None:
         statuses = context.store.get(Statuses)
         owner = JobColumns.of(context.delivery.arrival)
-        if final:
-            proceeds = statuses.finish(sql, owner, self.encode(context.result), unless_cancelled=self.binding)
-        else:
-            proceeds = not (self.binding and statuses.lock_outcome(sql, owner))
-        if final and proceeds:
-            _store_last_report(context, sql)
-        return None if proceeds else _CANCELLED
+        if not final:
+            return _CANCELLED if self.binding and statuses.lock_outcome(sql, owner) else None
+        # Nobody waits for `RUN`. If it is the only lease, releasing it here saves a transaction after the commit.
+        may_release = context.leases.keys() == {RUN} and context.store.holders.is_available(sql)
+        run = context.claim if may_release else None
+        finish = statuses.finish(sql, owner, self.encode(context.result), unless_cancelled=self.binding, run=run)
+        context.notes[Finish] = finish
+        if not finish.is_stored:
+            return _CANCELLED
+        _store_last_report(context, sql)
+        return None
 
     def before_decision(self, context: Context, sql: DirectSql) -> None:
         if (requests := context.store.stop_requests).is_available(sql, per_job=True):
@@ -86,7 +88,11 @@ class StatusStep(OptionStep):
             if REPORTERS.get(context.delivery.key) is reporter:
                 del REPORTERS[context.delivery.key]
             reporter.close()
-        if isinstance(outcome, Completed) and outcome.result is not context.result:  # it returned after job.commit()
+        if not isinstance(outcome, Completed):
+            return
+        if (finish := context.notes.get(Finish)) and finish.is_released:
+            del context.leases[RUN]
+        if outcome.result is not context.result:  # it returned after job.commit()
             with context.begin("late_result") as session:
                 owner = JobColumns.of(context.delivery.arrival)
                 result = self.encode(outcome.result)

@@ -41,10 +41,6 @@ _COLUMNS = "generation, name, service, consumer, job_id, task, tenant, worker, c
 _EXPIRY = "clock_timestamp() + make_interval(secs => CAST(%(lease)s AS float8))"
 #: The inbox row `i` belongs to the run of the holder `h`.
 _IS_CLAIMED = "i.consumer = h.consumer AND i.job_id = h.job_id AND i.generation = h.generation"
-_VALUES = (
-    "CAST(%(generation)s AS bigint), %(name)s, %(service)s, %(consumer)s, %(job_id)s, %(task)s, %(tenant)s, "
-    f"%(worker)s, CAST(%(capacity)s AS int), {_EXPIRY}"
-)
 
 
 class Holder(NamedTuple):
@@ -80,8 +76,11 @@ class Holders:
     def __init__(self, table: Table, inbox: Table) -> None:
         self.table = table
         self._inbox = inbox.fullname
-        #: Inserts one row. Its parameters are a `Holder`'s fields, `name` and `capacity`.
-        self._insert = f"INSERT INTO {table.fullname} ({_COLUMNS}) SELECT {_VALUES}"
+
+    def _build_insert(self, name: str = "%(name)s", capacity: str = "CAST(%(capacity)s AS int)") -> str:
+        """Return the statement that inserts one row. Its other parameters are the fields of a `Holder`."""
+        return f"""INSERT INTO {self.table.fullname} ({_COLUMNS}) SELECT CAST(%(generation)s AS bigint), {name},
+            %(service)s, %(consumer)s, %(job_id)s, %(task)s, %(tenant)s, %(worker)s, {capacity}, {_EXPIRY}"""
 
     def is_available(self, sql: Session | DirectSql) -> bool:
         """Return whether this role may use the table."""
@@ -93,10 +92,10 @@ class Holders:
         for name in LEASE_FUNCTIONS:
             capabilities.require(sql, f"{self.table.schema}.{name}()", "EXECUTE", feature=feature)
 
-    def add(self, sql: DirectSql, holder: Holder, name: str = RUN, capacity: int = 1) -> None:
+    def add(self, sql: DirectSql, holder: Holder, name: str = RUN) -> None:
         """Hold a name without counting its holders. It is `RUN`, or the caller has exclusive access to it."""
-        values = holder._asdict() | {"name": name, "capacity": capacity}
-        sql.first_row(f"{self._insert} ON CONFLICT DO NOTHING RETURNING 1", values)
+        values = holder._asdict() | {"name": name, "capacity": 1}
+        sql.first_row(f"{self._build_insert()} ON CONFLICT DO NOTHING RETURNING 1", values)
 
     def add_if_room(self, sql: DirectSql, holder: Holder, name: str, capacity: int) -> bool:
         """Hold a name unless `capacity` other runs do. The caller must have the name's advisory lock."""
@@ -107,7 +106,7 @@ class Holders:
         """Return the statement of `add_if_room`, with a further condition."""
         others = f"""SELECT count(*) FROM {self.table.fullname}
             WHERE service = %(service)s AND name = %(name)s AND generation <> %(generation)s"""
-        return f"""{self._insert} WHERE {condition} AND ({others}) < %(capacity)s
+        return f"""{self._build_insert()} WHERE {condition} AND ({others}) < %(capacity)s
             ON CONFLICT (generation, name) DO UPDATE SET expires_at = excluded.expires_at RETURNING 1"""
 
     def pin(self, sql: DirectSql, generation: int) -> set[str]:
@@ -119,15 +118,26 @@ class Holders:
         rows = f"SELECT name FROM {self.table.fullname} WHERE generation = {generation:d} FOR KEY SHARE"
         return f"SELECT array_agg(name) FROM ({rows}) pinned"
 
-    def supersede(self, sql: DirectSql, holder: Holder) -> None:
-        """Hold `RUN` without a claim, in place of the job's other runs. The transaction must have the job's fence.
+    def build_supersede(self) -> str:
+        """Return the statement that holds `RUN` for a `Holder` without a claim, in place of the job's other runs.
 
         Such a run has died or not yet begun its transaction. It starts again when it finds that it cannot `pin` it.
+        The transaction must have the job's fence.
         """
         others = f"""DELETE FROM {self.table.fullname} WHERE job_id = %(job_id)s AND consumer = %(consumer)s
-            AND name = %(name)s AND generation <> CAST(%(generation)s AS bigint)"""
-        statement = f"WITH others AS ({others}) {self._insert} ON CONFLICT DO NOTHING RETURNING 1"
-        sql.first_row(statement, holder._asdict() | {"name": RUN, "capacity": 0})
+            AND name = '{RUN}' AND generation <> CAST(%(generation)s AS bigint)"""
+        insert = self._build_insert(f"'{RUN}'", "0")
+        return f"WITH others AS ({others}) {insert} ON CONFLICT DO NOTHING"
+
+    def build_early_release(self, generation: int) -> str:
+        """Return a statement that deletes a run's `RUN` lease in the job's own transaction, and has a row if it did.
+
+        It leaves a lease that is being renewed. Above READ COMMITTED, any renewal since the snapshot would fail it.
+        """
+        return f"""DELETE FROM {self.table.fullname} WHERE ctid = (
+                SELECT ctid FROM {self.table.fullname} WHERE generation = {generation:d} AND name = '{RUN}'
+                AND current_setting('transaction_isolation') = 'read committed' FOR UPDATE SKIP LOCKED
+            ) RETURNING 1"""
 
     def is_held(self, sql: DirectSql, holder: Holder, name: str) -> bool:
         """Return whether another run holds a name."""
