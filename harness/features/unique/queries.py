@@ -7,6 +7,7 @@ advisory lock, which is taken after a job's own fence. It therefore never waits 
 import json
 from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from sqlalchemy import Row, text
@@ -34,7 +35,10 @@ _SENT_AT = "least(CAST({} AS timestamptz), clock_timestamp())"
 _IS_OVERDUE = f"turn_at < now() - interval '{OVERDUE_AFTER} s'"
 _IS_LATE = f"turn_at < now() - interval '{MAX_DELAY} s'"
 _IS_JOB = "consumer = %(consumer)s AND job_id = %(job_id)s"
+_OF_KEY = "service = %(service)s AND name = %(name)s"
 _IS_PUBLISHED = f"({IN_FLIGHT} AND dispatches > 0)"
+#: Each job of a burst runs these long statements, and finding their parameters takes longer than that.
+_parse = lru_cache(text)
 
 
 class Send(NamedTuple):
@@ -49,10 +53,17 @@ class Send(NamedTuple):
 
 
 class Registered(NamedTuple):
-    """Whether a worker screens the job for the first time, and the ID of another run that holds its key."""
+    """What a job finds under its key.
+
+    Attributes:
+        is_new: A worker screens it for the first time.
+        running: The ID of the job whose run holds the key, unless that is this run.
+        is_alone: No other job is registered under the key, or has been merged into this one.
+    """
 
     is_new: bool
     running: str | None
+    is_alone: bool
 
 
 class Line(NamedTuple):
@@ -131,7 +142,7 @@ class UniqueJobs:
         self._holders = tables.holders.fullname
         self._outcomes = tables.job_outcomes
         self._running = f"""SELECT job_id FROM {self._holders}
-            WHERE service = %(service)s AND name = %(name)s AND generation <> CAST(%(claim)s AS bigint) LIMIT 1"""
+            WHERE {_OF_KEY} AND generation <> CAST(%(claim)s AS bigint) LIMIT 1"""
         #: The queue of the job `u`.
         self._queue = f"(SELECT queue FROM {self._inbox} WHERE consumer = u.consumer AND job_id = u.job_id)"
 
@@ -151,13 +162,16 @@ class UniqueJobs:
 
         A message that does not say when it was sent ranks just after the key's jobs that arrived before it.
         """
-        latest = f"SELECT max(sent_at) FROM {self._jobs} WHERE service = %(service)s AND name = %(name)s"
+        latest = f"SELECT max(sent_at) FROM {self._jobs} WHERE {_OF_KEY}"
         sent_at = _SENT_AT.format("%(sent_at)s") if send.sent_at else f"coalesce(({latest}), '-infinity')"
         statement = f"""{TAKE_LOCK}; WITH before AS (SELECT screened FROM {self._jobs} WHERE {_IS_JOB})
             INSERT INTO {self._jobs} (consumer, job_id, service, name, sent_at, tiebreak, screened, expires_at)
             VALUES (%(consumer)s, %(job_id)s, %(service)s, %(name)s, {sent_at}, %(tiebreak)s, true, %(expires_at)s)
             ON CONFLICT (consumer, job_id) DO UPDATE SET name = excluded.name, screened = true
-            RETURNING (SELECT screened FROM before) IS NOT TRUE, ({self._running})"""
+            RETURNING (SELECT screened FROM before) IS NOT TRUE, ({self._running}), coalesce(
+                (SELECT true FROM {self._jobs} WHERE {_OF_KEY} AND job_id <> %(job_id)s LIMIT 1),
+                (SELECT true FROM {self._merged} WHERE survivor = %(job_id)s LIMIT 1)
+            ) IS NULL"""
         return Registered(*sql.first_row(statement, send._asdict() | _bind_key(service, send.name, claim)))
 
     def register_unsent(self, session: Session, service: str, sends: Sequence[Send], remember: float) -> None:
@@ -212,14 +226,14 @@ class UniqueJobs:
                   ) IS NOT TRUE LIMIT 1
             ) unknown WHERE u.consumer = :consumer AND u.job_id = :job_id
               AND (u.{_IS_LATE}) IS NOT TRUE"""
-        return bool(session.scalar(text(query), key._asdict() | {"tenant": tenant}))
+        return bool(session.scalar(_parse(query), key._asdict() | {"tenant": tenant}))
 
     def set_turn(self, sql: DirectSql, line: Line, delay: float | None) -> None:
         """Let the line's turn come within `delay` seconds, or with None withdraw it, because the key is held."""
         turn = "NULL" if delay is None else "now() + make_interval(secs => %(delay)s)"
         changes = "turn_at IS NOT NULL" if delay is None else f"(turn_at IS NULL OR turn_at > {turn})"
         statement = f"""UPDATE {self._jobs} u SET turn_at = {turn}
-            WHERE service = %(service)s AND name = %(name)s AND {changes} AND {self._queue} = %(queue)s RETURNING 1"""
+            WHERE {_OF_KEY} AND {changes} AND {self._queue} = %(queue)s RETURNING 1"""
         sql.first_row(statement, line._asdict() | {"delay": delay})
 
     def start(self, sql: DirectSql, key: Key) -> None:
@@ -227,10 +241,9 @@ class UniqueJobs:
         statement = f"UPDATE {self._jobs} SET first_at = NULL, turn_at = NULL WHERE {_IS_JOB} RETURNING 1"
         sql.first_row(statement, key._asdict())
 
-    def forget(self, sql: DirectSql, key: Key, *, is_durable: bool = True) -> None:
-        """Delete the key of a job. Pruning deletes that of a finished job if a crash undoes this."""
-        durability = "" if is_durable else "SELECT set_config('synchronous_commit', 'off', true); "
-        sql.first_row(f"{durability}DELETE FROM {self._jobs} WHERE {_IS_JOB} RETURNING 1", key._asdict())
+    def build_forget(self) -> str:
+        """Return the statement that deletes a job's key. Its parameters are the fields of a `Key`."""
+        return f"DELETE FROM {self._jobs} WHERE {_IS_JOB} RETURNING 1"
 
     def get_expiry(self, session: Session, key: Key, own: datetime) -> datetime | None:
         """Return the latest expiry of a job and those merged into it, or None if one of them has none."""
@@ -268,7 +281,7 @@ class UniqueJobs:
             FROM {self._jobs} u WHERE service = :service AND name = :name AND {self._queue} = :queue
               AND (SELECT state FROM {self._fences} {of_job}) = 'waiting' AND {cancellation} IS NULL
               AND NOT EXISTS (SELECT FROM {self._holders} {of_job} AND name = u.name)"""
-        found = session.execute(text(fences), line._asdict()).all()
+        found = session.execute(_parse(fences), line._asdict()).all()
         rows = f"""
             SELECT u.consumer, u.job_id, i.id, i.letter_id, i.priority, i.attempts, i.failures,
                 extract(epoch FROM now() - i.created_at)::float8 AS age,
@@ -284,7 +297,7 @@ class UniqueJobs:
             ORDER BY i.letter_id IS NULL AND u.tiebreak <> '{EDITED_TIEBREAK}',
                 u.sent_at, u.tiebreak COLLATE "C", i.id"""
         locked = [row.job_id for row in found if row.is_locked]
-        waiting = session.execute(text(rows), line._asdict() | {"ids": locked}).all() if locked else ()
+        waiting = session.execute(_parse(rows), line._asdict() | {"ids": locked}).all() if locked else ()
         return [WaitingJob(*row) for row in waiting], len(locked) == len(found)
 
     def merge(self, session: Session, survivor: WaitingJob, job_ids: Sequence[str]) -> None:
@@ -309,7 +322,7 @@ class UniqueJobs:
             WHERE consumer = :consumer AND job_id = :survivor"""
         values = {"consumer": survivor.consumer, "survivor": survivor.job_id, "ids": [*job_ids], "skipped": False}
         values |= {"attempts": survivor.attempts, "failures": json.dumps(survivor.failures), "lost": survivor.lost}
-        session.execute(text(statement), values)
+        session.execute(_parse(statement), values)
 
     def skip(self, session: Session, key: Key, running: str) -> None:
         """End a locked job that arrived while the job `running` held its key."""

@@ -5,7 +5,7 @@ A waiter's row is set aside like one that waits for its turn: `relay_error` says
 """
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -123,14 +123,17 @@ class Waiters:
         values = holder._asdict() | place._asdict() | {"capacity": 1, "lock": get_name_lock(*place[:2])}
         return sql.first_row(f"SELECT pg_advisory_xact_lock(%(lock)s); {insert}", values) is not None
 
-    def release(self, sql: DirectSql, holder: Holder, only: str | None, asked: Mapping[str, int]) -> dict[str, int]:
+    def release(
+        self, sql: DirectSql, holder: Holder, only: str | None, asked: Mapping[str, int], first: Sequence[str] = ()
+    ) -> dict[str, int]:
         """Delete a run's leases, or `only` one. Return the capacities of those and the `asked` names that have waiters.
 
-        The commit is asynchronous: a release that a crash undoes expires instead.
+        The commit is asynchronous: a release that a crash undoes expires instead. The statements `first` share its
+        round trip, and their parameters are the fields of `holder`.
         """
-        statement = f"SELECT {self._schema}.release_leases(%(service)s, %(run)s, %(only)s, %(asked)s::jsonb)"
-        values = {"service": holder.service, "run": holder.generation, "only": only, "asked": json.dumps(asked)}
-        return dict(sql.first_row(statement, values)[0] or {})
+        statement = f"SELECT {self._schema}.release_leases(%(service)s, %(generation)s, %(only)s, %(asked)s::jsonb)"
+        values = holder._asdict() | {"only": only, "asked": json.dumps(asked)}
+        return dict(sql.first_row("; ".join([*first, statement]), values)[0] or {})
 
     def has_earlier(self, sql: DirectSql, place: Place) -> bool:
         """Return whether another job has waited longer for the name."""

@@ -103,6 +103,7 @@ def test_job_starts_although_another_of_its_key_is_always_being_decided(define, 
 
     monkeypatch.setattr(UniqueJobs, "lock_waiting", leave_one_out)
     index.delay(1)
+    index.delay(1)  # a job that is alone under its key looks for no others
     harness_jobs.advance(5)
     assert index.runs == [(1, 0)]
     assert 1 < len(screenings) <= 4

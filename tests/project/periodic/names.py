@@ -18,7 +18,7 @@ FOR_AN_ITEM = """
     redelivery refund_limits register_unique rejection release release_leases rename rerun reserve_limits
     resolve_acknowledgement screen_unique second_connection send settle supersede surface take_over task_profiles
     callbacks_done callbacks_skipped read_fence read_late_result settle_result
-    forget_batch hashed_fence head_start undo_start unique_finished unique_turn unsent_step verdict yield_fence
+    forget_batch hashed_fence head_start undo_start unique_turn unsent_step verdict yield_fence
 """
 #: For a call of the application or an operator, or when a process starts or stops.
 ON_REQUEST = """
