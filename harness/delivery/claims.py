@@ -69,8 +69,11 @@ class ClaimedAttempt(Attempt):
             return None if self._claim_sent and self._find_own_claim(session) else held
         self.row = held.row
         self.progress = Checkpoint.decode(held.checkpoint)
-        refused = None if self.progress.number else check_age(context, sql, held.row)
-        return refused or self.store_message(session) or self.run_steps_at_admission(session)
+        if not self.progress.number and (late := check_age(context, sql, held.row)):
+            return late
+        if wait := self.store_message(session):
+            return wait
+        return self.run_steps_at_admission(session)
 
     def _find_own_claim(self, session: Session) -> bool:
         self.context.store.fence.set_lock_timeout(session, self.context.timeouts.fence_wait_ms)

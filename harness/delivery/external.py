@@ -59,7 +59,15 @@ class ExternalAttempt(ClaimedAttempt):
         self._failure: Failure | None = _outcome_lost("the run was cut off")
 
     def run(self) -> Result:
-        return self.prepare() or self.open().run(lambda: self.admit() or self.execute() or self.confirm())
+        if ending := self.prepare():
+            return ending
+        return self.open().run(self._run_stages)
+
+    def _run_stages(self) -> Result:
+        self._arm_guard()
+        if failed := self.execute():
+            return failed
+        return self.confirm()
 
     def prepare(self) -> Result | None:
         if not self._called:
@@ -80,13 +88,12 @@ class ExternalAttempt(ClaimedAttempt):
     def store_message(self, session: Session) -> None:
         self.mark_claimed(session, self.limit + self.margin)
 
-    def admit(self) -> Result | None:
+    def _arm_guard(self) -> None:
         self.transaction.guard.tripwire.support = self._tripwire
         if self.context.leases:
             self.transaction.guard.tripwire.companions = (self.context.store.holders.build_pin(self.context.claim),)
         # No transaction stays open during the external call unless the handler begins one.
         self.transaction.guard.pending.append(partial(self.transaction.limit_idle_time, self.limit + self.margin))
-        return None
 
     def execute(self) -> Result | None:
         self._called = True

@@ -1,7 +1,7 @@
 """The steps of a job with `status=True`: record its start and result, and lose the race against a cancellation."""
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from sqlalchemy.orm import Session
 
@@ -13,10 +13,9 @@ from harness.delivery.steps import OptionStep
 from harness.failures.failure import Reason
 from harness.features.status.queries import Finish, Start, Statuses
 from harness.outcomes.outcome import Completed, Outcome
-from harness.outcomes.status import Progress, build_cancellation_failure
-from harness.store.fence import Key
+from harness.outcomes.status import build_cancellation_failure
 from harness.store.leases.holders import RUN
-from harness.store.running.stop_requests import JobColumns, StopRequest
+from harness.store.running.stop_requests import JobColumns
 
 #: The retry decision replaces its message with that of the cancellation.
 _CANCELLED = Failed(build_cancellation_failure(""), final=Reason.revoked)
@@ -57,8 +56,8 @@ class StatusStep(OptionStep):
         key = context.delivery.key
         if earlier := context.notes.get(Reporter):  # the handler is called again after a conflict or an outage
             earlier.withdraw()
-        writer = _RunWriter(context.store.get(Statuses), key, context.claim)
-        context.notes[Reporter] = Reporter(context.database, context.store.stop_requests, key, writer)
+        statuses = context.store.get(Statuses)
+        context.notes[Reporter] = Reporter(context.database, context.store.stop_requests, key, statuses, context.claim)
         REPORTERS[key] = context.notes[Reporter]
 
     def before_commit(self, context: Context, sql: DirectSql, *, final: bool) -> Failed | None:
@@ -97,20 +96,6 @@ class StatusStep(OptionStep):
                 owner = JobColumns.of(context.delivery.arrival)
                 result = self.encode(outcome.result)
                 context.store.get(Statuses).finish(DirectSql.of(session), owner, result, unless_cancelled=False)
-
-
-class _RunWriter(NamedTuple):
-    """The `ProgressWriter` of the run with this number."""
-
-    statuses: Statuses
-    key: Key
-    run: int
-
-    def report(self, sql: DirectSql, progress: Progress) -> StopRequest | None:
-        return self.statuses.report(sql, self.key, self.run, progress)
-
-    def report_last(self, sql: DirectSql, progress: Progress) -> bool:
-        return self.statuses.report_last(sql, self.key, self.run, progress)
 
 
 def _store_last_report(context: Context, sql: DirectSql) -> None:

@@ -77,7 +77,7 @@ class Holders:
         self.table = table
         self._inbox = inbox.fullname
 
-    def _build_insert(self, name: str = "%(name)s", capacity: str = "CAST(%(capacity)s AS int)") -> str:
+    def _build_insert(self, name: str = "%(name)s", capacity: int = 1) -> str:
         """Return the statement that inserts one row. Its other parameters are the fields of a `Holder`."""
         return f"""INSERT INTO {self.table.fullname} ({_COLUMNS}) SELECT CAST(%(generation)s AS bigint), {name},
             %(service)s, %(consumer)s, %(job_id)s, %(task)s, %(tenant)s, %(worker)s, {capacity}, {_EXPIRY}"""
@@ -94,19 +94,17 @@ class Holders:
 
     def add(self, sql: DirectSql, holder: Holder, name: str = RUN) -> None:
         """Hold a name without counting its holders. It is `RUN`, or the caller has exclusive access to it."""
-        values = holder._asdict() | {"name": name, "capacity": 1}
-        sql.first_row(f"{self._build_insert()} ON CONFLICT DO NOTHING RETURNING 1", values)
+        sql.first_row(f"{self._build_insert()} ON CONFLICT DO NOTHING RETURNING 1", holder._asdict() | {"name": name})
 
-    def add_if_room(self, sql: DirectSql, holder: Holder, name: str, capacity: int) -> bool:
-        """Hold a name unless `capacity` other runs do. The caller must have the name's advisory lock."""
-        values = holder._asdict() | {"name": name, "capacity": capacity}
-        return sql.first_row(self.build_insert_if_room("true"), values) is not None
+    def add_if_room(self, sql: DirectSql, holder: Holder, name: str) -> bool:
+        """Hold a name unless another run does. The caller must have the name's advisory lock."""
+        return sql.first_row(self.build_insert_if_room("true"), holder._asdict() | {"name": name}) is not None
 
     def build_insert_if_room(self, condition: str) -> str:
         """Return the statement of `add_if_room`, with a further condition."""
         others = f"""SELECT count(*) FROM {self.table.fullname}
             WHERE service = %(service)s AND name = %(name)s AND generation <> %(generation)s"""
-        return f"""{self._build_insert()} WHERE {condition} AND ({others}) < %(capacity)s
+        return f"""{self._build_insert()} WHERE {condition} AND ({others}) = 0
             ON CONFLICT (generation, name) DO UPDATE SET expires_at = excluded.expires_at RETURNING 1"""
 
     def pin(self, sql: DirectSql, generation: int) -> set[str]:
@@ -126,7 +124,7 @@ class Holders:
         """
         others = f"""DELETE FROM {self.table.fullname} WHERE job_id = %(job_id)s AND consumer = %(consumer)s
             AND name = '{RUN}' AND generation <> CAST(%(generation)s AS bigint)"""
-        insert = self._build_insert(f"'{RUN}'", "0")
+        insert = self._build_insert(f"'{RUN}'", capacity=0)
         return f"WITH others AS ({others}) {insert} ON CONFLICT DO NOTHING"
 
     def build_early_release(self, generation: int) -> str:
