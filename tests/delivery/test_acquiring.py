@@ -161,6 +161,26 @@ def test_open_transaction_keeps_its_slot_and_can_be_renewed(runner, isolation, e
     assert (runner.read_notes(), read_holders(runner)) == (["ran"], [])
 
 
+@pytest.mark.parametrize(("isolation", "is_released_later"), [("read committed", False), ("repeatable read", True)])
+def test_renewed_lease_of_a_watched_job_ends_with_its_commit_where_that_is_safe(runner, isolation, is_released_later):
+    database = runner.place.database
+    runner.place.run(f"ALTER DATABASE {database.url.database} SET default_transaction_isolation = '{isolation}'")
+    database.engine.dialect.default_isolation_level = isolation.upper()
+    database.dispose()
+    releases = []
+    runner.at("before release_leases", lambda: releases.append(True))
+
+    def renew():
+        runner.place.run("UPDATE core.holders SET expires_at = now() + interval '1 minute'")
+
+    def handler(session, job):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(renew).result()
+
+    assert runner.run(handler, **WATCHED) == Completed()
+    assert (bool(releases), read_holders(runner)) == (is_released_later, [])
+
+
 @pytest.mark.parametrize(("fails", "point"), [(False, "work committed"), (True, "verdict committed")])
 def test_last_report_commits_with_the_outcome_and_no_earlier_one_overwrites_it(runner, monkeypatch, fails, point):
     """The thread is still waiting for a connection with the first report."""

@@ -10,6 +10,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.delivery.steps import OptionStep
 from harness.delivery.types import Claim
 from harness.failures.failure import Reason
+from harness.features.unique.queries import UniqueJobs
 from harness.features.unique.step import UniqueStep
 from harness.outcomes.outcome import Completed, Deferred, Duplicate
 from harness.store.leases.holders import Holder
@@ -77,6 +78,14 @@ def test_job_without_another_option_takes_its_key_with_the_screening(runner, pla
     runner.at("before acquire", lambda: pytest.fail("It needs no further transaction."))
     assert runner.run(delivery=delivery, **UNIQUE) == Completed()
     assert (holders, place.run("SELECT FROM core.holders UNION ALL SELECT FROM core.unique_jobs")) == ([("j",)], [])
+
+
+def test_job_that_is_alone_under_its_key_looks_for_no_others(runner, place, monkeypatch):
+    monkeypatch.setattr(UniqueJobs, "lock_waiting", never)
+    assert isinstance(runner.run(never, **UNIQUE), Deferred)
+    assert place.run("SELECT relay_error, leased_until, available_at <= now() FROM core.inbox") == [(None, None, True)]
+    assert place.one("SELECT turn_at > now() FROM core.unique_jobs")
+    assert runner.run(delivery=runner.relay(), **UNIQUE) == Completed()
 
 
 def screen_early(context):
