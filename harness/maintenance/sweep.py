@@ -16,10 +16,7 @@ from sqlalchemy.orm import Session
 
 from harness.arguments.message import Message
 from harness.core.callables import NotAwaited, require_value
-from harness.core.errors import (
-    HarnessError,
-    Refused,
-)
+from harness.core.errors import HarnessError, Refused
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.db.session import WorkSession, guarded

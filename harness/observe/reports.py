@@ -18,6 +18,7 @@ from harness.core.failpoints import failpoint
 from harness.core.quoting import quote_positional
 from harness.core.text import with_app
 from harness.db.database import Database
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
 from harness.failures.failure import Reason
 from harness.failures.reasons import IS_EXPECTED, RULES, get_replay_flags, is_tracked
@@ -106,7 +107,7 @@ def report_forgotten(database: Database, store: Store, service: str, events: Eve
         for dead_letter in forgotten:
             events.emit(_build_dead_event(dead_letter))
         for dead_letter in forgotten:
-            store.dead_letters.alerted(session, dead_letter.id)
+            store.dead_letters.mark_alerted(DirectSql.of(session), dead_letter.id)
     return len(forgotten)
 
 

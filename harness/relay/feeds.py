@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from harness.db.dbapi.direct import DirectSql
 from harness.relay.ownership import Senders, build_claims, build_senders
 from harness.schema import capabilities
-from harness.schema.relay_error import IN_FLIGHT, IS_RELEASED
+from harness.schema.relay_error import IN_FLIGHT, IS_RELEASED, UNDO_DISPATCH
 from harness.schema.tables import DUE, WITH_OUTBOX, Tables, outbox_service
 from harness.store.monitoring.cooldowns import build_pages_read
 from harness.store.monitoring.shared_counts import SharedCounts
@@ -135,10 +135,7 @@ class Feeds:
 
     def release(self, session: Session, token: int, leases: Collection[Lease], *, was_delivered: bool) -> None:
         """Make rows due again. Unless one `was_delivered`, its dispatch is not counted."""
-        changes = "leased_until = now()"
-        if not was_delivered:
-            changes = """leased_until = NULL, dispatches = dispatches - 1,
-                deliveries = greatest(deliveries - (dispatches = 1)::int, 0)"""
+        changes = "leased_until = now()" if was_delivered else f"leased_until = NULL, {UNDO_DISPATCH}"
         self._update(session, token, leases, f"{changes}, lease_token = NULL")
 
     def release_forgotten(self, sql: DirectSql, token: int, held: Collection[Lease]) -> int:

@@ -19,12 +19,10 @@ from sqlalchemy.orm import Session
 
 from harness.relay.lane_search import LaneIndex, SearchState, dump_shares
 from harness.relay.lanes import DueLanes, Read, Share
-from harness.schema.relay_error import HELD_BY_TRANSACTION, IN_FLIGHT, PAUSED, WAITS_ITS_TURN
+from harness.schema.relay_error import HELD_BY_TRANSACTION, IN_FLIGHT, PAUSED, RECHECK_AT, WAITS_ITS_TURN
 from harness.schema.tables import DUE
 from harness.store.inbox import NO_CAPS, Caps, Inbox, InboxRow
 
-#: The time until which a row that is paused or waits for its turn is set aside: an hour, ±25%.
-SET_ASIDE = "now() + (0.75 + random() / 2) * interval '1 hour'"
 #: Maximum seconds between checks of a row that an open transaction holds up.
 LONGEST_HOLD = 2.0
 #: The factor by which a poll reads more rows while most are waiting for their turn.
@@ -268,7 +266,7 @@ class Dispatch:
             UPDATE {self.inbox.fullname} SET
                 leased_until = CASE
                     WHEN {held} THEN now() + least({LONGEST_HOLD}, greatest(0.02, {waited} / 4)) * interval '1 second'
-                    ELSE {SET_ASIDE} END,
+                    ELSE {RECHECK_AT} END,
                 relay_error = CASE
                     WHEN {held} THEN '{HELD_BY_TRANSACTION}' WHEN {paused} THEN '{PAUSED}' ELSE '{WAITS_ITS_TURN}' END
             WHERE {_is_judged("<> 'go'")}

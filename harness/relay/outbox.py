@@ -16,8 +16,8 @@ from sqlalchemy.orm import Session
 
 from harness.relay.lane_search import LaneIndex, SearchState, dump_shares
 from harness.relay.lanes import Read
-from harness.relay.leasing import BATCH_BYTES, BYTES_BEFORE, SET_ASIDE, ReadShares
-from harness.schema.relay_error import PAUSED
+from harness.relay.leasing import BATCH_BYTES, BYTES_BEFORE, ReadShares
+from harness.schema.relay_error import PAUSED, RECHECK_AT
 from harness.schema.tables import outbox_service, tables_of
 from harness.store.pauses import Pauses
 
@@ -92,7 +92,7 @@ class Outbox:
             WITH due AS MATERIALIZED ({due} LIMIT :limit),
                 judged AS MATERIALIZED (SELECT d.*, {paused} AS paused FROM due d),
                 set_aside AS (
-                    UPDATE {self._table} SET leased_until = {SET_ASIDE}, relay_error = '{PAUSED}'
+                    UPDATE {self._table} SET leased_until = {RECHECK_AT}, relay_error = '{PAUSED}'
                     WHERE id = ANY(ARRAY(SELECT id FROM judged WHERE paused))
                 )
             SELECT {_COLUMNS}, share, due, paused,

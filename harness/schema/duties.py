@@ -45,11 +45,8 @@ DUTY: ContextVar[Duty] = ContextVar("harness_duty", default=Duty.RUN)
 @contextmanager
 def connecting_for(duty: Duty) -> Iterator[None]:
     """Set `DUTY` for the block."""
-    token = DUTY.set(duty)
-    try:
+    with DUTY.set(duty):
         yield
-    finally:
-        DUTY.reset(token)
 
 
 def may_perform(raw: Any, duty: Duty, schema: str, role: str | None = None) -> bool:

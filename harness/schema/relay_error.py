@@ -42,6 +42,13 @@ PARKED_KIND = f"""(CASE
     WHEN attempts > 0 OR failures <> '[]' THEN 'attempt'
     ELSE 'time' END)"""
 
+#: The time at which a parked row is checked again if nothing wakes it: in an hour, ±25%.
+RECHECK_AT = "now() + (0.75 + random() / 2) * interval '1 hour'"
+#: The changes that wake a parked row. A busy relay finds it sooner than if it kept an earlier due time.
+WAKE = "available_at = greatest(available_at, now()), leased_until = NULL, relay_error = NULL"
+#: The changes for a row that was leased but never reached a worker. Only its first dispatch counted as a delivery.
+UNDO_DISPATCH = "dispatches = dispatches - 1, deliveries = greatest(deliveries - (dispatches = 1)::int, 0)"
+
 
 def is_waiting_for(name: str) -> str:
     """Return the condition that a row waits for `name`, an SQL expression. Add `IS_WAITER` to use the index."""

@@ -153,16 +153,11 @@ class BulkQueries:
     def __init__(self, tables: Tables) -> None:
         self._runs = tables.tracked_runs
         self._audit = tables.audit_log
-        self.acts, self.rows, self.letters, self.fences, self.inbox = (
-            table.fullname
-            for table in (
-                tables.bulk_acts,
-                tables.bulk_dead_letters,
-                tables.dead_letters,
-                tables.processed_jobs,
-                tables.inbox,
-            )
-        )
+        self.acts = tables.bulk_acts.fullname
+        self.rows = tables.bulk_dead_letters.fullname
+        self.letters = tables.dead_letters.fullname
+        self.fences = tables.processed_jobs.fullname
+        self.inbox = tables.inbox.fullname
 
     def create(
         self, session: Session, service: str, actor: str, wanted: BulkRequest, letters: Sequence[tuple[int, int]]

@@ -13,15 +13,13 @@ from sqlalchemy import Table
 
 from harness.db.dbapi.direct import DirectSql
 from harness.schema import capabilities
-from harness.schema.relay_error import IS_WAITER, WAITS_FOR, is_waiting_for
+from harness.schema.relay_error import IS_WAITER, RECHECK_AT, WAITS_FOR, WAKE, is_waiting_for
 from harness.schema.tables import PRIORITY_CLASS
 from harness.store.fence import Key
 from harness.store.leases.holders import LOCK, RATE, SLOT, Holder, Holders
 from harness.store.leases.locks import get_lock_number
 from harness.store.pauses import Pauses
 
-#: Seconds (±25%) after which a waiter that was never woken checks again.
-RECHECK_AFTER = 3600.0
 #: Matches the waiters that a release may wake. The others wait for a time.
 _IN_LINE = f"service = %(service)s AND {IS_WAITER} AND available_at <= now()"
 
@@ -55,8 +53,7 @@ def _bind_names(service: str, names: Mapping[str, int]) -> dict[str, Any]:
 
 def get_recheck(expiry: str) -> str:
     """Return SQL for when a waiter checks again. An expired one must leave the line, or it would waste a turn."""
-    usual = f"now() + make_interval(secs => {RECHECK_AFTER} * (0.75 + random() / 2))"
-    return f"least({usual}, CASE WHEN {expiry} > now() THEN {expiry} END)"
+    return f"least({RECHECK_AT}, CASE WHEN {expiry} > now() THEN {expiry} END)"
 
 
 class Waiters:
@@ -120,7 +117,7 @@ class Waiters:
     def take(self, sql: DirectSql, holder: Holder, place: Place) -> bool:
         """Hold a name unless it is taken or an earlier job waits for it. Keeps its advisory lock until the commit."""
         insert = self._leases.build_insert_if_room(f"({self._earlier}) IS NULL")
-        values = holder._asdict() | place._asdict() | {"capacity": 1, "lock": get_name_lock(*place[:2])}
+        values = holder._asdict() | place._asdict() | {"lock": get_name_lock(*place[:2])}
         return sql.first_row(f"SELECT pg_advisory_xact_lock(%(lock)s); {insert}", values) is not None
 
     def release(
@@ -253,8 +250,7 @@ class Waiters:
         return f"SELECT count(*) FROM {self._holders} h WHERE h.service = %(service)s AND h.name = {name}"
 
     def _wake_rows(self, chosen: str) -> str:
-        return f"""UPDATE {self._inbox} SET available_at = now(), leased_until = NULL, relay_error = NULL
-            WHERE id = ANY(ARRAY({chosen})) RETURNING 1"""
+        return f"UPDATE {self._inbox} SET {WAKE} WHERE id = ANY(ARRAY({chosen})) RETURNING 1"
 
     def list_names(self, sql: DirectSql, service: str, after: str, limit: int, prefix: str = "") -> dict[str, int]:
         """Return up to `limit` names after `after` that have waiters, in order, with one index probe for each.

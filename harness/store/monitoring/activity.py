@@ -69,12 +69,11 @@ class Activity:
             return False
         query = f"""
             WITH durations AS (
-                INSERT INTO {durations.fullname} AS d (service, task, longest , runs)
-                SELECT :service, key, CAST(value AS float8)
-                    , CAST(CAST(:runs AS json) ->> key AS bigint)
+                INSERT INTO {durations.fullname} AS d (service, task, longest, runs)
+                SELECT :service, key, CAST(value AS float8), CAST(CAST(:runs AS json) ->> key AS bigint)
                 FROM json_each_text(CAST(:longest AS json)) ORDER BY key
-                ON CONFLICT (service, task) DO UPDATE SET longest = greatest(d.longest, excluded.longest)
-                    , runs = d.runs + excluded.runs
+                ON CONFLICT (service, task) DO UPDATE
+                SET longest = greatest(d.longest, excluded.longest), runs = d.runs + excluded.runs
             )
             UPDATE {entries.fullname} SET succeeded_at = now() WHERE service = :service AND name IN (
                 SELECT e.name FROM {entries.fullname} e JOIN json_array_elements(CAST(:entries AS json)) done

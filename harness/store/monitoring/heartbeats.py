@@ -4,9 +4,8 @@ import logging
 import time
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, cast
 
-from sqlalchemy import CursorResult, Table, delete, func, select, text
+from sqlalchemy import Table, delete, func, select, text
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
@@ -57,11 +56,11 @@ class Heartbeats:
         rows = session.execute(select(t.c.role, t.c.name, age).where(t.c.service == service).order_by(age))
         return [Heartbeat(role, name, float(seconds)) for role, name, seconds in rows]
 
-    def prune(self, session: Session, service: str) -> int:
-        """Delete old heartbeats and return their number."""
+    def prune(self, session: Session, service: str) -> None:
+        """Delete old heartbeats."""
         t = self.table
         old = delete(t).where(t.c.service.in_((service, current_relays(service))), t.c.seen_at < func.now() - RETENTION)
-        return cast(CursorResult[Any], session.execute(old)).rowcount
+        session.execute(old)
 
 
 class HeartbeatSender:
@@ -95,7 +94,10 @@ class HeartbeatSender:
 
 
 def current_relays(service: str) -> str:
-    """Return the service name under which relays and watch processes repeat their heartbeats. Older ones do not."""
+    """Return the service name under which relays and watch processes repeat their heartbeats.
+
+    Workers of 0.12 report a process that does not as outdated.
+    """
     return f"{service}/limits"
 
 

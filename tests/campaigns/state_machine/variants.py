@@ -80,7 +80,7 @@ def success_leaves_dead_letter_open(patch: pytest.MonkeyPatch) -> None:
 
 
 def dead_letter_leaves_inbox_row(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Inbox, "remove", lambda self, session, key, digest=None: False)
+    patch.setattr(Inbox, "remove", lambda self, session, key: False)
 
 
 def replay_reuses_generation(patch: pytest.MonkeyPatch) -> None:

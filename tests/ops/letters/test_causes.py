@@ -12,6 +12,7 @@ from datetime import timedelta
 import pytest
 
 from harness.core import failpoints as hooks
+from harness.db.dbapi.direct import DirectSql
 from harness.failures.failure import Reason
 from harness.maintenance.replay import discard, replay
 from harness.ops.letters.cause_queries import Cause, Causes, State
@@ -74,7 +75,7 @@ def act(place: Place, chance: random.Random, letters: dict[int, str]) -> None:
         elif what == "surface" and letter.status == "pending_review":
             place.store.dead_letters.surface(session, letter_id, "too old")
         elif what == "alerted":
-            place.store.dead_letters.alerted(session, letter_id)
+            place.store.dead_letters.mark_alerted(DirectSql.of(session), letter_id)
         elif what == "rekey":
             place.store.dead_letters.rekey(session, letter_id, f"{SERVICE}/other", "w1")
         elif what == "discard":
