@@ -36,7 +36,7 @@ def may_edit(adapter: pydantic.TypeAdapter[Any]) -> bool:
     """Return whether validation can hand one of the caller's dictionaries or lists to the application's code."""
 
     def find(*kinds: str) -> list[dict[str, Any]]:
-        return [found for kind in kinds for found in find_schemas(adapter.core_schema, kind)]
+        return list(find_schemas(adapter.core_schema, *kinds))
 
     def has_validator(*kinds: str) -> bool:
         return any(_is_application_code(each["function"]) for each in find(*kinds))

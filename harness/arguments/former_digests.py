@@ -20,6 +20,7 @@ from uuid import UUID
 from pydantic import RootModel
 from pydantic_core import to_jsonable_python
 
+from harness.arguments.parts import get_fields, list_written_names
 from harness.core.text import safe_repr
 
 ORIGINAL_DIGEST = "harness_original_digest"
@@ -108,9 +109,9 @@ class _Speller:
         return {key: self.spell(item, by_key.get(key, item), (*path, key)) for key, item in sent.items()}
 
     def _model(self, sent: dict[Any, Any], model: Any, path: tuple[Any, ...]) -> Any:
-        holders = ("model_fields", "__pydantic_fields__", "__dataclass_fields__")
-        fields: Any = next((getattr(type(model), name) for name in holders if hasattr(type(model), name)), {})
-        names = {getattr(field, "serialization_alias", None) or name: name for name, field in fields.items()}
+        kind: type = type(model)
+        fields = get_fields(kind)
+        names = list_written_names(kind)
         spelled = {}
         for key, item in sent.items():
             name = names.get(key, key)

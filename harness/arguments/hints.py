@@ -182,16 +182,16 @@ def list_models(schema: object) -> list[type[pydantic.BaseModel]]:
     return [cls for cls in classes if issubclass(cls, pydantic.BaseModel)]
 
 
-def find_schemas(schema: object, kind: str) -> Iterator[dict[str, Any]]:
-    """Yield the parts of a pydantic core schema whose type is `kind`."""
+def find_schemas(schema: object, *kinds: str) -> Iterator[dict[str, Any]]:
+    """Yield the parts of a pydantic core schema whose type is one of `kinds`."""
     if isinstance(schema, dict):
-        if schema.get("type") == kind:
+        if schema.get("type") in kinds:
             yield schema
         # Without a type, this is a model's fields, which may have any name.
         skipped = ("default", "metadata") if isinstance(schema.get("type"), str) else ()
         schema = [part for key, part in schema.items() if key not in skipped]
     for part in schema if isinstance(schema, list | tuple) else ():
-        yield from find_schemas(part, kind)
+        yield from find_schemas(part, *kinds)
 
 
 def list_caveats(model: type[pydantic.BaseModel]) -> Iterator[str]:

@@ -23,6 +23,7 @@ from harness.arguments.parts import (
     Records,
     Serialized,
     checksum,
+    get_fields,
     get_parts,
     read_class,
     walk,
@@ -290,7 +291,7 @@ def _keep_unless(value: Any, is_omitted: Callable[[BaseModel, str], bool], kept:
 
 def has_factories(column: Column) -> bool:
     """Return whether a field in these values may have a `default_factory`. If not, `find_generated` finds nothing."""
-    fields = [field for kind in column.kinds for field in _get_fields(kind).values()]
+    fields = [field for kind in column.kinds for field in get_fields(kind).values()]
     return column.is_unknown or any(callable(field.default_factory) for field in fields)
 
 
@@ -302,7 +303,7 @@ def find_generated(passed: Any, valid: Any, written: Any) -> Iterator[Path]:
     if not isinstance(written, (dict, list)) or not isinstance(passed, _PASSED_CONTAINERS):
         return
     valid = _unwrap(valid)
-    if isinstance(passed, Mapping) and isinstance(written, dict) and _get_fields(valid):
+    if isinstance(passed, Mapping) and isinstance(written, dict) and get_fields(valid):
         yield from _find_generated_fields(passed, valid, written)
     elif isinstance(valid, Mapping | list | tuple | deque) and len(passed) == len(valid) == len(written):
         kinds = set(map(type, passed.values() if isinstance(passed, Mapping) else passed))
@@ -316,7 +317,7 @@ def find_generated(passed: Any, valid: Any, written: Any) -> Iterator[Path]:
 
 def _find_generated_fields(passed: Mapping[str, Any], valid: Any, written: dict[str, Any]) -> Iterator[Path]:
     has_generated = False
-    for name, field in _get_fields(valid).items():
+    for name, field in get_fields(valid).items():
         names = _list_names(name, field)
         if (key := next(filter(written.__contains__, names), None)) is None:
             continue
@@ -345,7 +346,7 @@ def _list_names(name: str, field: Any) -> list[str]:
 def _has_consumed_keys(passed: Mapping[str, Any], valid: Any, written: dict[str, Any]) -> bool:
     """Return whether a validator has taken extra keys from `model_extra`. Such a key stays set, but is not sent."""
     known = valid.model_fields_set if _has_fields_set(valid) else ()
-    return any(key not in written and key not in _get_fields(valid) and key in passed for key in known)
+    return any(key not in written and key not in get_fields(valid) and key in passed for key in known)
 
 
 @lru_cache
@@ -370,11 +371,7 @@ def _is_time(value: Any) -> bool:
 def _is_omitted(name: str, passed: Mapping[str, Any], valid: Any) -> bool:
     if isinstance(valid, BaseModel):
         return name not in valid.model_fields_set
-    return passed.keys() <= _get_fields(valid).keys()  # any other key could be an alias of this field
-
-
-def _get_fields(value: Any) -> Mapping[str, Any]:
-    return getattr(value, "__pydantic_fields__", None) or getattr(value, "__dataclass_fields__", {})
+    return passed.keys() <= get_fields(valid).keys()  # any other key could be an alias of this field
 
 
 # Decimals
@@ -402,7 +399,7 @@ def _match_parts(valid: Any, written: dict[str, Any] | list[Any]) -> dict[Any, A
         items = {repr(to_jsonable_python(item, by_alias=True, round_trip=True)): item for item in valid}
         return {index: items.get(repr(item)) for index, item in enumerate(written)}
     parts = get_parts(valid)
-    if fields := _get_fields(valid):
+    if fields := get_fields(valid):
         names = {getattr(field, "serialization_alias", None): name for name, field in fields.items()}
         return {key: parts.get(names.get(key, key)) for key in written if isinstance(written, dict)}
     return dict(zip(written if isinstance(written, dict) else range(len(written)), parts.values(), strict=False))

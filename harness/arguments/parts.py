@@ -52,6 +52,17 @@ def read_class(kind: type[BaseModel]) -> ModelClass:
     return ModelClass(list(fields), sent, aliases)
 
 
+def get_fields(value: Any) -> Mapping[str, Any]:
+    """Return the fields of a model or dataclass, or of its class. Anything else has none."""
+    return getattr(value, "__pydantic_fields__", None) or getattr(value, "__dataclass_fields__", {})
+
+
+@lru_cache(_CACHED_CLASSES)
+def list_written_names(kind: type) -> dict[str, str]:
+    """Return the name of each field by the key under which it is written."""
+    return {getattr(field, "serialization_alias", None) or name: name for name, field in get_fields(kind).items()}
+
+
 def get_parts(value: Any) -> dict[str, Any]:
     """Return the sent fields or items of a value, under keys that are the same in every process."""
     if isinstance(value, BaseModel):

@@ -22,13 +22,20 @@ from pydantic_core import to_jsonable_python
 from harness.arguments import edits, marks, models
 from harness.arguments.hints import find_schemas
 from harness.arguments.message import is_json
-from harness.arguments.parts import Column, get_parts, walk
+from harness.arguments.parts import Column, get_parts, list_written_names, walk
 from harness.core import levels
 
 Adapter = pydantic.TypeAdapter[Any]
 _CACHED_ADAPTERS = 1024
 _SORT_ENCODER = json.JSONEncoder(sort_keys=True, default=repr)
 _KOMBU_TYPES = (bytes, date, time, Decimal, UUID)
+#: The core schemas of fields, unions, and validators that could return anything, as that of `Attached` does.
+_MAY_NEED_MARKS = ("model", "dataclass", "union", "function-plain")
+#: Those of functions that may write other attributes of a value than its fields.
+_SERIALIZERS = ("function-plain", "function-wrap")
+#: Those under which validation leaves an iterator unread.
+_PASS_ITERATORS = ("any", "generator")
+_VALIDATORS = ("function-before", "function-after", "function-wrap", "function-plain")
 #: Serialization modes in order of preference: plain JSON or kombu's typed JSON,
 #: each with field aliases and then with field names.
 _MODES: tuple[tuple[Literal["json", "python"], bool], ...] = (
@@ -76,12 +83,12 @@ def write_marked(adapter: Adapter, value: Any, *, is_exact: bool = False) -> Any
     except Exception:  # as in `write`
         return value
     column = Column.of(given)
-    if _passes_iterators(adapter) and column.holds(Iterator) and _has_iterator(given):
+    if _has_schema(adapter, _PASS_ITERATORS) and column.holds(Iterator) and _has_iterator(given):
         return value  # only the message's serializer may exhaust it
     if dump := _dump(adapter, given, column):
         if is_exact and not dump.is_identical and not _has_same_fields(given, dump.received):
             return value
-        found = _find_marks(value, given, column, dump) if _may_need_marks(adapter) else {}
+        found = _find_marks(value, given, column, dump) if _has_schema(adapter, _MAY_NEED_MARKS) else {}
         return marks.mark(dump.written, found or None)
     with suppress(Exception):  # the value may be impossible to copy
         if models.find_unset(given) and (
@@ -113,7 +120,7 @@ def _dump(adapter: Adapter, given: Any, column: Column | None = None, **exclusio
             dumped = adapter.dump_python(given, mode=mode, **options)
             if mode == "python":
                 dumped = _to_kombu_json(dumped)
-            elif _has_own_serializer(adapter) or any(map(_may_write_set, column.kinds)):
+            elif _has_schema(adapter, _SERIALIZERS) or any(map(_may_write_set, column.kinds)):
                 dumped = _sort_sets(given, dumped)
             received = _read_back(adapter, dumped)
             is_identical = _is_identical(column, received)
@@ -141,16 +148,8 @@ def _read_back(adapter: Adapter, dumped: Any) -> Any:
 
 
 @lru_cache(_CACHED_ADAPTERS)
-def _may_need_marks(adapter: Adapter) -> bool:
-    """Return whether the hint has fields, a union, or a validator that could return anything, as `Attached` does."""
-    kinds = ("model", "dataclass", "union", "function-plain")
-    return any(any(find_schemas(adapter.core_schema, kind)) for kind in kinds)
-
-
-@lru_cache(_CACHED_ADAPTERS)
-def _has_own_serializer(adapter: Adapter) -> bool:
-    """Return whether the hint has a function that may write other attributes of a value than its fields."""
-    return any(any(find_schemas(adapter.core_schema, kind)) for kind in ("function-plain", "function-wrap"))
+def _has_schema(adapter: Adapter, kinds: tuple[str, ...]) -> bool:
+    return any(find_schemas(adapter.core_schema, *kinds))
 
 
 @lru_cache(_CACHED_ADAPTERS)
@@ -164,16 +163,8 @@ def _may_hide_differences(adapter: Adapter) -> bool:
 @lru_cache(_CACHED_ADAPTERS)
 def may_change(adapter: Adapter) -> bool:
     """Return whether the hint has a validator, a secret or a field that JSON leaves out."""
-    schema = adapter.core_schema
-    functions = (f"function-{mode}" for mode in ("before", "after", "wrap", "plain"))
-    has_excluded = any(field.get("serialization_exclude") for field in find_schemas(schema, "model-field"))
-    return has_excluded or _may_hide_differences(adapter) or any(any(find_schemas(schema, kind)) for kind in functions)
-
-
-@lru_cache(_CACHED_ADAPTERS)
-def _passes_iterators(adapter: Adapter) -> bool:
-    """Return whether validation can leave an iterator unread, as it does under `Any` and `Iterable`."""
-    return any(any(find_schemas(adapter.core_schema, kind)) for kind in ("any", "generator"))
+    has_excluded = any(field.get("serialization_exclude") for field in find_schemas(adapter.core_schema, "model-field"))
+    return has_excluded or _may_hide_differences(adapter) or _has_schema(adapter, _VALIDATORS)
 
 
 def _has_iterator(value: Any) -> bool:
@@ -386,15 +377,8 @@ def _parts(value: Any, written: dict[Any, Any]) -> Iterable[Any]:
     if isinstance(value, Mapping) and len(value) == len(written):
         return value.values()
     kind: type = type(value)
-    names = _list_written_names(kind)
+    names = list_written_names(kind)
     return [getattr(value, names.get(key, str(key)), None) for key in written]
-
-
-@lru_cache(_CACHED_ADAPTERS)
-def _list_written_names(kind: type) -> dict[str, str]:
-    """Return the name of each field by the key under which it is written."""
-    fields = getattr(kind, "__pydantic_fields__", {})
-    return {field.serialization_alias or name: name for name, field in fields.items()}
 
 
 def _sort_key(value: object) -> str:

@@ -48,15 +48,10 @@ class Rules:
     needs_review: str | None
 
 
-FORGOTTEN_KEY = "The provider may have forgotten the idempotency key, so check there before a replay."
-RULES = {
-    Reason.exhausted: Rules(
-        advice=Advice(
-            "Each of its attempts failed",
-            "failed on each of their attempts",
-            "Yes",
-            "Check the service or data named in the error, and replay once it has recovered.",
-        ),
+def _build_usual_rules(advice: Advice) -> Rules:
+    """Return the rules of a job whose last attempt has certainly failed, and which a replay can complete."""
+    return Rules(
+        advice=advice,
         is_in_doubt=False,
         is_requested=False,
         is_editable=True,
@@ -64,55 +59,46 @@ RULES = {
         suggests_replay=True,
         allows_bulk_replay=True,
         needs_review=None,
+    )
+
+
+FORGOTTEN_KEY = "The provider may have forgotten the idempotency key, so check there before a replay."
+RULES = {
+    Reason.exhausted: _build_usual_rules(
+        Advice(
+            "Each of its attempts failed",
+            "failed on each of their attempts",
+            "Yes",
+            "Check the service or data named in the error, and replay once it has recovered.",
+        )
     ),
-    Reason.timed_out: Rules(
-        advice=Advice(
+    Reason.timed_out: _build_usual_rules(
+        Advice(
             "Its last attempt ran into its time limit",
             "ran into their time limit on the last attempt",
             "Yes",
             "Replay if it was a one-off. If it recurs, raise the time limit, deploy, and replay with --current-limits.",
             "Without that option, a replay keeps the limits that it was sent with.",
-        ),
-        is_in_doubt=False,
-        is_requested=False,
-        is_editable=True,
-        uses_attempt=True,
-        suggests_replay=True,
-        allows_bulk_replay=True,
-        needs_review=None,
+        )
     ),
-    Reason.crashed: Rules(
-        advice=Advice(
+    Reason.crashed: _build_usual_rules(
+        Advice(
             "Its process died, or its connection to PostgreSQL broke, too often",
             "lost their process, or their connection to PostgreSQL, too often",
             "Yes, one first",
             "Check the workers' memory, then replay one job and watch it.",
             "If the error is a lost connection, raise the timeout that it names. If the job crashes "
             "again, fix it before replaying.",
-        ),
-        is_in_doubt=False,
-        is_requested=False,
-        is_editable=True,
-        uses_attempt=True,
-        suggests_replay=True,
-        allows_bulk_replay=True,
-        needs_review=None,
+        )
     ),
-    Reason.permanent: Rules(
-        advice=Advice(
+    Reason.permanent: _build_usual_rules(
+        Advice(
             "It failed permanently",
             "failed permanently",
             "Yes",
             "Fix the code or data named in the error, then replay.",
             "Waiting will not help. Discard it if the job is no longer needed.",
-        ),
-        is_in_doubt=False,
-        is_requested=False,
-        is_editable=True,
-        uses_attempt=True,
-        suggests_replay=True,
-        allows_bulk_replay=True,
-        needs_review=None,
+        )
     ),
     Reason.invalid_payload: Rules(
         advice=Advice(
@@ -147,20 +133,13 @@ RULES = {
         allows_bulk_replay=True,
         needs_review=None,
     ),
-    Reason.unknown_task: Rules(
-        advice=Advice(
+    Reason.unknown_task: _build_usual_rules(
+        Advice(
             "No worker knows its task",
             "have a task that no worker knows",
             "Yes",
             "Deploy the code that has the task, then replay. If it went to the wrong queue, replay with --to-queue.",
-        ),
-        is_in_doubt=False,
-        is_requested=False,
-        is_editable=True,
-        uses_attempt=True,
-        suggests_replay=True,
-        allows_bulk_replay=True,
-        needs_review=None,
+        )
     ),
     Reason.not_ready: Rules(
         advice=Advice(
@@ -257,20 +236,13 @@ RULES = {
         allows_bulk_replay=True,
         needs_review=None,
     ),
-    Reason.broker: Rules(
-        advice=Advice(
+    Reason.broker: _build_usual_rules(
+        Advice(
             "The broker dead-lettered it, or rejected it as a callback",
             "were dead-lettered by the broker, or rejected as callbacks",
             "Yes",
             "Fix the queue or its limits, then replay.",
-        ),
-        is_in_doubt=False,
-        is_requested=False,
-        is_editable=True,
-        uses_attempt=True,
-        suggests_replay=True,
-        allows_bulk_replay=True,
-        needs_review=None,
+        )
     ),
     Reason.swallowed: Rules(
         advice=Advice(

@@ -1,9 +1,10 @@
-"""Build and send a dead letter's Sentry event, for sentry-sdk 1, 2 and 3.
+"""Build and send a dead letter's Sentry event, for sentry-sdk 2 and 3.
 
 The event names classes and shows source. It has no argument, variable or exception message, whatever the SDK's options.
 Import this module only once the application has imported the SDK.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any
@@ -11,14 +12,28 @@ from typing import Any
 import sentry_sdk
 from sentry_sdk.utils import filename_for_module, get_lines_from_file
 
-from harness.failures.frames import HARNESS_FOLDER, RaisedError, Stack, StackFrame, is_application_file
-from harness.failures.stored_stacks import FORMATTED_FRAME, read_frame, read_stack
+from harness.core.text import CUT_OUT
+from harness.failures.frames import HARNESS_FOLDER, MAX_ERRORS, RaisedError, Stack, StackFrame, is_application_file
 from harness.outcomes.outcome import JobDead, get_stack
 
 #: The breadcrumbs that the SDK's integrations record have one of these types or categories.
 _RECORDED_TYPES = ("db", "http", "log", "redis", "subprocess")
 _RECORDED_CATEGORIES = ("graphql.operation", "query")
 _MAX_SOURCE_CHARACTERS = 200
+#: A frame in a formatted traceback: its file, line number, function and first line of source.
+_FORMATTED_FRAME = re.compile(
+    r'^[ |]+File "([^"\n]+)", line (\d{1,9}), in (\S+)$(?:\n[ |]{4,}(?!File ")([^ |].*))?', re.MULTILINE
+)
+_GROUP_MARGIN = re.compile(r"^ +(?:\| ?|\+ (?=Exception Group))", re.MULTILINE)
+_NEXT_ERROR = re.compile(
+    r"\n\n(?:The above exception was the direct cause of the following exception"
+    r"|During handling of the above exception, another exception occurred):\n\n"
+    r"|\n +(?:\+-)?\+-+ \d+ -+\n"
+)
+_FORMATTED_ERROR = re.compile(
+    r"(?:Exception Group )?Traceback \(most recent call last\):\n(?P<frames>(?:  .*\n)*)"
+    r"(?:(?P<name>[\w.<>]+)(?=: |\n|$))?"
+)
 
 
 class DeadLetterReported(BaseException):
@@ -30,7 +45,7 @@ class DeadLetterReported(BaseException):
 
 def capture_dead_letter(event: JobDead, options: Mapping[str, Any]) -> None:
     """Send the event through the current client, which has these `options`."""
-    stack = get_stack(event) or read_stack(event.traceback, event.error_type, event.message)
+    stack = get_stack(event) or _read_stack(event.traceback, event.error_type, event.message)
     summary = f"{event.task}: dead letter {event.dead_letter_id} ({event.reason})"
     with sentry_sdk.new_scope() as scope:
         scope.add_event_processor(_drop_arguments)
@@ -152,5 +167,38 @@ def _drop_arguments(event: Any, hint: Any) -> Any:
 def _strip_messages(event: JobDead, stack: Stack) -> str:
     """Return the traceback's frames and exception class, without the lines of a message that look like frames."""
     real = {frame._replace(module=None) for error in stack for frame in error.frames}
-    frames = [match[0] for match in FORMATTED_FRAME.finditer(event.traceback) if read_frame(match) in real]
+    frames = [match[0] for match in _FORMATTED_FRAME.finditer(event.traceback) if _read_frame(match) in real]
     return "\n".join([*frames, event.error_type])
+
+
+def _read_stack(formatted: str, error_type: str, message: str) -> Stack:
+    """Describe a stored failure, whose exception is gone, from its formatted traceback.
+
+    A message can quote another traceback, and nothing marks where it ends. Reading therefore stops at such a message,
+    and at the place where a long traceback was cut.
+    """
+    errors: list[tuple[str, tuple[StackFrame, ...]]] = []
+    if "Exception Group Traceback" in formatted:
+        formatted = _GROUP_MARGIN.sub("", formatted)
+    for text in _NEXT_ERROR.split(formatted):
+        match = _FORMATTED_ERROR.match(text)
+        rest = text[match.end() :] if match else text
+        if match:
+            errors.append((match["name"] or error_type, tuple(map(_read_frame, _FORMATTED_FRAME.finditer(match[0])))))
+        is_inside_message = message.startswith(f"{rest.removeprefix(': ')}\n\n")
+        if CUT_OUT in text or is_inside_message or _FORMATTED_FRAME.search(rest):
+            break
+    # The stored type may have an older module than the traceback shows.
+    is_last = bool(errors) and errors[-1][0].rpartition(".")[2] == error_type.rpartition(".")[2]
+    own_frames = errors.pop()[1] if is_last else ()
+    stack = []
+    for position, (dotted, frames) in enumerate([(error_type, own_frames), *reversed(errors)][:MAX_ERRORS]):
+        module, _, name = dotted.rpartition(".")
+        stack.append(RaisedError(module or None, name, frames, position - 1 if position else None))
+    return tuple(stack)
+
+
+def _read_frame(match: re.Match[str]) -> StackFrame:
+    """Convert a match of `_FORMATTED_FRAME`."""
+    path, line, function, source = match.groups("")
+    return StackFrame(path, int(line), function, source.strip())
