@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from functools import lru_cache
-from itertools import accumulate, count, pairwise, repeat, starmap
+from itertools import accumulate, compress, count, pairwise, repeat, starmap
 from operator import contains
 from typing import Any, Literal, get_origin
 
@@ -32,6 +32,7 @@ from harness.arguments.parts import (
 #: A model's class, and the name of one of its fields.
 _Field = tuple[type[BaseModel], str]
 _PASSED_CONTAINERS = (dict, list, tuple, Mapping)
+_MARKED = (BaseModel, Serialized)
 _NO_MARKS = Marks()
 #: Stands for the checksum of a field that the sender has set.
 _SET = -1
@@ -63,10 +64,6 @@ def mark_unset(sent: Column, received: Any) -> Marks:
         return {}
 
 
-def _has_marks(column: Column) -> bool:
-    return column.holds((BaseModel, Serialized))
-
-
 def _mark_column(column: Column, received: list[Any]) -> list[Marks]:
     """Return the marks of each value. Equal marks are mostly one object, so that their IDs can be compared."""
     found = [_NO_MARKS] * len(column.values)
@@ -90,15 +87,10 @@ def _mark_column(column: Column, received: list[Any]) -> list[Marks]:
 def _mark_parts(group: Group, received: list[Any]) -> list[Marks]:
     """Return the marks that each value has on account of its fields or items."""
     if isinstance(group, Records):
-        columns = {name: column for name, column in group.columns.items() if _has_marks(column)}
-        if columns:
-            contents = group.list_contents(received)
-            fields = {
-                name: _mark_column(column, [each.get(name) for each in contents]) for name, column in columns.items()
-            }
+        if fields := {name: _mark_column(*pair) for name, pair in group.pair(received, _MARKED).items()}:
             shapes = zip(*(map(id, marks) for marks in fields.values()), strict=True)
             return _build_distinct(shapes, lambda row: _join((name, marks[row]) for name, marks in fields.items()))
-    elif _has_marks(group.items):
+    elif group.items.holds(_MARKED):
         items = _mark_column(group.items, group.list_items(received))
         spans = list(starmap(slice, pairwise(accumulate(group.sizes, initial=0))))
         keys = group.list_keys()
@@ -377,10 +369,19 @@ def _is_omitted(name: str, passed: Mapping[str, Any], valid: Any) -> bool:
 # Decimals
 
 
-def has_lost_decimals(sent: Any, received: Any) -> bool:
+def has_lost_decimals(sent: Column, received: list[Any]) -> bool:
     """Return whether a `Decimal` has become another kind of number, as one does under `float | Decimal`."""
-    paths = {path for path, part in walk(sent) if isinstance(part, Decimal)}
-    return bool(paths) and not paths <= {path for path, part in walk(received) if isinstance(part, Decimal)}
+    decimals = compress(received, map(isinstance, sent.values, repeat(Decimal)))
+    if not all(map(isinstance, decimals, repeat(Decimal))):
+        return True
+    for group in sent.groups:
+        theirs = group.select(received)
+        if isinstance(group, Records):
+            if any(starmap(has_lost_decimals, group.pair(theirs, Decimal).values())):
+                return True
+        elif group.items.holds(Decimal) and has_lost_decimals(group.items, group.list_items(theirs)):
+            return True
+    return False
 
 
 def find_decimals(valid: Any, written: Any) -> Iterator[Path]:

@@ -18,8 +18,11 @@ from pydantic import BaseModel
 from harness.arguments.marks import Marks
 from harness.core import levels
 
+type ClassInfo = type | tuple[type, ...]
+
 _SCALARS = (str, int, float, type(None))
 _COLLECTIONS = (Mapping, list, tuple, deque, set, frozenset)
+_UNMARKED = levels.LEAVES - {Decimal}
 _CACHED_CLASSES = 1024
 _EMPTY_CHECKSUM = zlib.crc32(ascii("[]").encode())
 #: The checksum of a longer string is not cached, which would keep the string alive.
@@ -167,7 +170,7 @@ class Column:
     def is_unknown(self) -> bool:
         return _Unknown in self.kinds
 
-    def holds(self, kind: type | tuple[type, ...]) -> bool:
+    def holds(self, kind: ClassInfo) -> bool:
         """Return whether a value or one of its parts may be an instance of `kind`."""
         return self.is_unknown or any(map(issubclass, self.kinds, repeat(kind)))
 
@@ -204,6 +207,11 @@ class _Group:
         """Return the parts of each of the `others`, which are usually of this class, in dictionaries to read only."""
         return _list_contents(others)
 
+    def _has_same_private_state(self, others: list[Any]) -> bool:
+        if not getattr(self.kind, "__private_attributes__", None):
+            return True
+        return _are_equal_builtins(list(map(_PRIVATE, self.values)), list(map(_PRIVATE, others)))
+
 
 class Records(_Group):
     """Models or dataclasses whose attributes are exactly the fields that they send, with a column for each."""
@@ -215,16 +223,22 @@ class Records(_Group):
 
     @override
     def list_contents(self, others: list[Any]) -> list[dict[str, Any]]:
-        return list(map(_ATTRIBUTES, others)) if set(map(type, others)) == {self.kind} else _list_contents(others)
+        if self.kind.__dictoffset__ and set(map(type, others)) == {self.kind}:
+            return list(map(_ATTRIBUTES, others))
+        return _list_contents(others)
+
+    def pair(self, others: list[Any], kind: ClassInfo) -> dict[str, tuple[Column, list[Any]]]:
+        """Return the column of each field that holds a `kind`, and the same field of the `others`."""
+        columns = {name: column for name, column in self.columns.items() if column.holds(kind)}
+        contents = self.list_contents(others) if columns else []
+        return {name: (column, [each.get(name) for each in contents]) for name, column in columns.items()}
 
     def is_identical(self, others: list[Any]) -> bool:
         fields = _read_fields(self.kind, others)
-        if fields is None:
+        if fields is None or not self._has_same_private_state(others):
             return False
-        if getattr(self.kind, "__private_attributes__", None):
-            private = list(map(_PRIVATE, self.values))
-            if not levels.is_builtin(private) or private != list(map(_PRIVATE, others)):  # `==` may ignore other state
-                return False
+        if not self.kind.__dictoffset__ and self.values != others:  # without a `__dict__`, only `==` can accept them
+            return False
         return all(column.is_identical(fields[name]) for name, column in self.columns.items())
 
 
@@ -251,15 +265,37 @@ class Containers(_Group):
         return [content.get(str(key)) for content, keys in pairs for key in keys]
 
     def is_identical(self, others: list[Any]) -> bool:
-        if self.kind not in (dict, list, tuple, set, frozenset) or self.sizes != list(map(len, others)):
+        if self._contents is None:
+            return self.sizes == list(map(len, others)) and self.items.is_identical(_flatten(others))
+        if self.kind is dict:
+            has_same_keys = Column(_flatten(self.values)).is_identical(_flatten(others))
+            return has_same_keys and self._has_same_items(others)
+        if not issubclass(self.kind, BaseModel) or not _list_fields(self.kind):
             return False
-        if self.kind is not dict:
-            return self._contents is None and self.items.is_identical(_flatten(others))
-        has_same_keys = Column(_flatten(self.values)).is_identical(_flatten(others))
-        return has_same_keys and self.items.is_identical(_flatten(map(dict.values, others)))
+        contents = _list_contents(others)
+        return (
+            _flatten(self._contents) == _flatten(contents)
+            and self._has_same_items(contents)
+            and self._has_same_private_state(others)
+            and _are_equal_builtins(_list_unsent(self.values, self._contents), _list_unsent(others, contents))
+        )
+
+    def _has_same_items(self, contents: list[dict[Any, Any]]) -> bool:
+        return self.sizes == list(map(len, contents)) and self.items.is_identical(_flatten(map(dict.values, contents)))
 
 
 type Group = Records | Containers
+
+
+def _are_equal_builtins(ones: list[Any], others: list[Any]) -> bool:
+    """Compare state that is not sent. The `==` of any other class may ignore a difference."""
+    return levels.is_builtin(ones) and ones == others
+
+
+def _list_unsent(models: list[Any], contents: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the attributes of each model that are not among its parts, such as an excluded field."""
+    pairs = zip(map(_ATTRIBUTES, models), contents, strict=True)
+    return [{name: each for name, each in held.items() if each is not sent.get(name)} for held, sent in pairs]
 
 
 def _list_contents(values: list[Any]) -> list[dict[str, Any]]:
@@ -273,10 +309,11 @@ def _list_contents(values: list[Any]) -> list[dict[str, Any]]:
 
 @lru_cache(_CACHED_CLASSES)
 def _list_fields(kind: type) -> list[str]:
-    """Return the sent fields of a class that keeps them in `__dict__`, and otherwise none."""
+    """Return the sent fields of a class that keeps them all in `__dict__` or all in slots, and otherwise none."""
     if issubclass(kind, BaseModel):
         return read_class(kind).sent
-    if dataclasses.is_dataclass(kind) and not (hasattr(kind, "__slots__") or issubclass(kind, Iterable)):
+    has_both = hasattr(kind, "__slots__") and kind.__dictoffset__
+    if dataclasses.is_dataclass(kind) and not has_both and not issubclass(kind, Iterable):
         return [field.name for field in dataclasses.fields(kind)]
     return []
 
@@ -286,6 +323,8 @@ def _read_fields(kind: type, values: list[Any]) -> dict[str, list[Any]] | None:
     names = _list_fields(kind)
     if not names or any(map(getattr, values, repeat("__pydantic_extra__"), repeat(None))):
         return None
+    if not kind.__dictoffset__:
+        return {name: list(map(getattr, values, repeat(name), repeat(None))) for name in names}
     attributes = list(map(_ATTRIBUTES, values))
     if set(map(len, attributes)) != {len(names)}:
         return None
@@ -296,10 +335,10 @@ def _read_fields(kind: type, values: list[Any]) -> dict[str, list[Any]] | None:
 
 
 def _are_sequences(values: list[Any]) -> bool:
-    """Return whether the values can be read in their own order. That of a set matters only if it holds models."""
+    """Return whether the values can be read in their own order. That of a set matters if an item needs a mark."""
     kinds = set(map(type, values))
     if kinds <= {set, frozenset}:
-        return levels.LEAVES.issuperset(map(type, chain.from_iterable(values)))
+        return _UNMARKED.issuperset(map(type, chain.from_iterable(values)))
     return kinds <= {list, tuple}
 
 

@@ -181,7 +181,7 @@ def _find_marks(passed: Any, given: Any, column: Column, dump: _Dump) -> marks.M
         found |= models.mark_unset(column, dump.received)
         if models.has_factories(column) and (generated := list(models.find_generated(passed, given, dump.written))):
             found["generated"] = generated
-        if not dump.is_identical and column.holds(Decimal) and models.has_lost_decimals(given, dump.received):
+        if not dump.is_identical and models.has_lost_decimals(column, [dump.received]):
             found["decimals"] = list(models.find_decimals(given, dump.written))
     return found
 

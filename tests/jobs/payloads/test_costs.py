@@ -40,6 +40,11 @@ class Row:
     id: int
 
 
+@dataclass(slots=True)
+class Slotted:
+    amount: Decimal
+
+
 class Noted(BaseModel):
     id: int
     notes: dict[str, Any]
@@ -59,6 +64,7 @@ class Basket(BaseModel):
         pytest.param(lambda number: Basket(item=Item(id=number, name="x")), id="nested and unset"),
         pytest.param(lambda number: Noted(id=number, notes={"tags": ["a"]}), id="any"),
         pytest.param(Row, id="dataclass"),
+        pytest.param(lambda number: Slotted(Decimal(number)), id="slots"),
     ],
 )
 def test_send_makes_few_calls_for_each_model(harness, build):
@@ -97,6 +103,18 @@ def test_changed_private_attribute_in_a_long_list_is_found():
     items = [Cached(id=number) for number in range(1000)]
     assert write_exactly(adapter, items) == [{"id": number} for number in range(1000)]
     items[700]._siblings = items
+    assert write_exactly(adapter, items) is items
+
+
+def test_changed_excluded_field_in_a_long_list_is_found():
+    class Hidden(BaseModel):
+        id: int
+        secret: str = Field("", exclude=True)
+
+    adapter = TypeAdapter(list[Hidden])
+    items = [Hidden(id=number) for number in range(100)]
+    assert write_exactly(adapter, items) == [{"id": number} for number in range(100)]
+    items[70].secret = "changed"
     assert write_exactly(adapter, items) is items
 
 
