@@ -9,6 +9,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 
+import billiard
 import django
 from celery import Celery, current_task
 from django.conf import settings
@@ -120,8 +121,8 @@ def hand_over(child, work):
     """Wait for `work` in a child such as "pool spawn". As in many programs, nobody looks at its error."""
     kind, method = child.split()
     work = partial(globals()[work], current_task.request.id)
-    if kind == "process":
-        process = multiprocessing.get_context(method).Process(target=work)
+    if kind in ("process", "billiard"):
+        process = (billiard if kind == "billiard" else multiprocessing).get_context(method).Process(target=work)
         process.start()
         process.join()
     elif kind == "subclass":

@@ -62,7 +62,7 @@ def test_indirect_write_of_a_child_fails_the_job(parent, child, work):
 
 
 @pytest.mark.parametrize("work", ["sends", "sends_job"])
-@pytest.mark.parametrize("child", [DEFAULT, "process fork"])
+@pytest.mark.parametrize("child", [DEFAULT, "process fork", "billiard fork"])
 def test_send_of_a_child_fails_the_job(parent, child, work):
     refusal = parent.get_refusal(parent.run("job", child, work))
     assert "from a child process" in refusal
@@ -80,7 +80,7 @@ def test_child_may_compute_and_read(parent, child, work):
     [("writes_once",), ("writes", "outside"), ("sends_with_id",), ("sends_immediately",), ("sends", "immediately")],
     ids="-".join,
 )
-@pytest.mark.parametrize("child", [DEFAULT, "process fork", "pool fork"])
+@pytest.mark.parametrize("child", [DEFAULT, "process fork", "pool fork", "billiard fork"])
 def test_child_may_use_an_explicit_form(parent, child, form):
     parent.expect_one_write(parent.run("job", child, *form))
 
