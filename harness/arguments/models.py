@@ -24,7 +24,9 @@ from harness.arguments.parts import (
     Serialized,
     checksum,
     get_fields,
+    get_kept_marks,
     get_parts,
+    keep_marks,
     read_class,
     walk,
 )
@@ -70,7 +72,7 @@ def _mark_column(column: Column, received: list[Any]) -> list[Marks]:
     for group in column.groups:
         theirs = group.select(received)
         if issubclass(group.kind, Serialized):
-            marks = [getattr(each, "_marks", _NO_MARKS) for each in group.values]
+            marks = list(map(get_kept_marks, group.values))
         elif issubclass(group.kind, RootModel):
             marks = [each.get("parts", {}).get("root", _NO_MARKS) for each in _mark_parts(group, theirs)]
         elif issubclass(group.kind, BaseModel):
@@ -156,7 +158,7 @@ def restore_unset(value: Any, marks: Marks) -> None:
     """Unset the marked fields in a validated value. They keep the sender's values."""
     value = _unwrap(value)
     if isinstance(value, Serialized) and marks:
-        value._marks = marks
+        keep_marks(value, marks)
     if "unset" in marks and _has_fields_set(value):
         value.model_fields_set.difference_update(
             [name for name in marks["unset"] if _is_still_unset(value, name, marks)]

@@ -39,6 +39,16 @@ class Serialized:
     __slots__ = ("_marks",)
 
 
+def get_kept_marks(value: Serialized) -> Marks:
+    """Return the marks that `keep_marks` has left in a value, or empty ones."""
+    return getattr(value, "_marks", Marks())
+
+
+def keep_marks(value: Serialized, marks: Marks) -> None:
+    """Keep the marks of a value's models until it is read."""
+    value._marks = marks
+
+
 class ModelClass(NamedTuple):
     """The names of a model's fields, of those that are sent, and the serialization aliases by name."""
 
