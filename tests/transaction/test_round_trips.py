@@ -17,7 +17,7 @@ EXPECTED = {
     "factory-psycopg2": (3, 3, 3, 4, 4, 5, 22),
     "sqlmodel-psycopg": (3, 3, 3, 4, 4, 5, 22),
     "async-asyncpg": (3, 4, 5, 4, 6, 5, 24),
-    "async-psycopg": (3, 4, 5, 4, 6, 5, 24),
+    "async-psycopg": (3, 3, 3, 4, 4, 5, 22),
     # Without caches, asyncpg prepares each query and closes it again.
     "async-asyncpg-pooled": (5, 8, 9, 8, 12, 9, 46),
 }

@@ -1,6 +1,7 @@
 """Send several of the harness's statements in one round trip, including BEGIN and COMMIT."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from psycopg2 import ProgrammingError
@@ -131,25 +132,45 @@ def execute(raw: Any, cursor: Any, statements: Sequence[str], parameters: Any = 
     if isinstance(raw, BatchingConnection):
         begins = not raw.closed and raw.get_transaction_status() == TxStatus.IDLE and raw.allow_begin_in_text()
         cursor.execute("; ".join(["BEGIN", *statements] if begins else statements), parameters)
-        return list(cursor.fetchall()) if cursor.description else []
-    if is_asyncpg(raw):  # which prepares every statement
+    elif is_asyncpg(raw):  # which prepares every statement
         for statement in statements:
             cursor.execute(statement)
-    elif get_status(raw) == TxStatus.IDLE and _begins_without_options(raw):
-        raw._autocommit = True  # the public attribute cannot be set back inside a transaction
-        try:
-            cursor.execute("; ".join(["BEGIN", *statements]), parameters)
-        finally:
-            raw._autocommit = False
-    elif isinstance(raw, PgConnection) or is_psycopg(raw):
+    elif is_async_adapter(raw):
+        return await_only(_execute_async(strip_proxies(unwrap(raw)), statements, parameters))
+    elif is_psycopg(raw):
+        with _prepending_begin(raw, statements) as sql:
+            cursor.execute(sql, parameters)
+        while cursor.nextset():
+            pass
+    else:
         cursor.execute("; ".join(statements), parameters)
-    else:  # SQLAlchemy's asyncio adapter only keeps the first result
-        if statements[:-1]:
-            cursor.execute("; ".join(statements[:-1]))
-        cursor.execute(statements[-1], parameters)
-    while is_psycopg(raw) and cursor.nextset():
-        pass
     return list(cursor.fetchall()) if cursor.description else []
+
+
+async def _execute_async(driver: Any, statements: Sequence[str], parameters: Any) -> list[Any]:
+    """Use psycopg's own cursor, because SQLAlchemy's keeps only the first result."""
+    from psycopg import AsyncClientCursor, rows
+
+    async with AsyncClientCursor(driver, row_factory=rows.tuple_row) as cursor:
+        with _prepending_begin(driver, statements) as sql:
+            await cursor.execute(sql, parameters)
+        while cursor.nextset():
+            pass
+        return await cursor.fetchall() if cursor.description else []
+
+
+@contextmanager
+def _prepending_begin(driver: Any, statements: Sequence[str]) -> Iterator[str]:
+    """Yield the SQL for a connection of psycopg 3. It includes the BEGIN that is due, unless that needs options."""
+    has_options = (driver.isolation_level, driver.read_only, driver.deferrable) != (None, None, None)
+    if get_status(driver) != TxStatus.IDLE or driver.autocommit or has_options:
+        yield "; ".join(statements)
+        return
+    driver._autocommit = True  # the public attribute cannot be set back inside a transaction
+    try:
+        yield "; ".join(["BEGIN", *statements])
+    finally:
+        driver._autocommit = False
 
 
 def run(raw: Any, *statements: str) -> list[Any]:
@@ -199,9 +220,3 @@ def commit(raw: Any, before: Sequence[str]) -> None:
     elif before:
         run(raw, *before, *(["COMMIT"] if accepts_commit_in_text(raw) else []))
     raw.commit()
-
-
-def _begins_without_options(raw: Any) -> bool:
-    return (
-        is_psycopg(raw) and not raw.autocommit and (raw.isolation_level, raw.read_only, raw.deferrable) == (None,) * 3
-    )

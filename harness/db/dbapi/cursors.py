@@ -47,7 +47,7 @@ class CursorOwner:
 
     def check(self, sql: str) -> None:
         """Pass `sql` to the guard, after telling it whether the transaction is still open."""
-        if self.guard.tripwire.is_set and get_status(self) == TxStatus.IDLE:
+        if self.guard.tripwire.is_set and get_status(self.dbapi) == TxStatus.IDLE:
             self.guard.note_rollback()
         self.guard.check(sql)
 
@@ -69,7 +69,7 @@ class CursorOwner:
         return batching.run(self.dbapi, *statements)
 
     def fetch_first(self, sql: str, parameters: Any) -> Any:
-        """Return the first row of `sql`. BEGIN and the tripwire share its round trip. Not for asyncio drivers."""
+        """Return the first row of `sql`. BEGIN and the tripwire share its round trip. Not for asyncpg."""
         self._prepare(sql)
         statements = [*self.guard.tripwire.take_opening(), sql]
         cursor = self._open_cursor()
@@ -91,7 +91,7 @@ def fetch_row(
 ) -> Any:
     """Run statements separated by "; " on any driver, and return the first row of the last one, or None."""
     try:
-        if isinstance(raw, CursorOwner) and not engine.dialect.is_async:
+        if isinstance(raw, CursorOwner) and (not engine.dialect.is_async or raw.first_savepoint is not None):
             return raw.fetch_first(sql, parameters)
         cursor = raw.cursor()
         for statement in sql.split("; "):

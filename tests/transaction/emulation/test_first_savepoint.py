@@ -121,8 +121,10 @@ def test_closing_a_reader_keeps_an_earlier_write_on_the_async_driver(runner, dat
     url = make_url(database).set(drivername="postgresql+psycopg")
     sessions = async_sessionmaker(create_async_engine(url, poolclass=NullPool))
     transaction = partial(Adapters(sessions=sessions).create_transaction, is_async=True)
+    came = []
 
     async def body(writes):
+        came.append(current_transaction().raw.first_savepoint.is_spare)
         async with sessions() as session:
             if writes:
                 raw = await (await session.connection()).get_raw_connection()
@@ -134,6 +136,7 @@ def test_closing_a_reader_keeps_an_earlier_write_on_the_async_driver(runner, dat
 
     for job_id in "first", "second", "writer":
         assert isinstance(runner.run(handler, Delivery(arrival(job_id)), transaction=transaction), Completed)
+    assert came == [False, True, True]
     assert runner.read_notes() == ["kept"]
 
 
