@@ -33,6 +33,7 @@ from harness.failures.failure import Reason
 from harness.ops.alerts.alert import NO_BROKER, STALL_KINDS
 from harness.ops.alerts.expected import ignores_expected
 from harness.ops.alerts.queries import AlertPasses, Alerts
+from harness.ops.alerts.unserved import UNSERVED
 from harness.ops.letters.cause_queries import Causes
 from harness.ops.metrics import limits as limit_metrics
 from harness.ops.metrics import queries as counts
@@ -204,7 +205,7 @@ KINDS = (
     "retrying",
     "queue",
     "silent",
-    "older",
+    UNSERVED,
     "audit",
     "alerting",
     NO_BROKER,

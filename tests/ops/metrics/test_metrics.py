@@ -23,6 +23,7 @@ from harness.app import Harness
 from harness.core.task_names import PRUNE, REPLAY
 from harness.failures.failure import Reason
 from harness.features.sources.dead_letter_queues import DeadLetterQueue
+from harness.ops.alerts.notifications import _RESOLVED
 from harness.ops.metrics import collector as metrics
 from harness.ops.metrics.collector import PARTS, ServiceMetrics, exposition
 from harness.store.monitoring.heartbeats import HeartbeatSender, receiver_name
@@ -97,6 +98,8 @@ def test_empty_service_reads_zero_for_every_job_and_reason(place: Place, make: M
         "blocked_keys",
     ):
         assert scrape.values(f"harness_{name}", service=SERVICE) == []
+    for kind in _RESOLVED.keys() - {"older"}:  # which only 0.12 opened
+        assert scrape.values("harness_alerts_open", kind=kind) == []
     assert scrape.values("harness_queue_messages", queue="scraped") == []
     assert scrape.values("harness_source_messages", source="orders", queue="orders") == []
     assert scrape.values("harness_scrape_success") == [1.0] * len(PARTS)
