@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -142,6 +143,11 @@ class Lane:
         (self.folder / "flags" / "stopping").touch()
         if not (yield from self._until(lambda: not any(worker.alive for worker in self.rig.workers), 60)):
             self.findings.append(("stuck", "a worker did not stop within a minute of SIGTERM"))
+            for worker in self.rig.workers:
+                if worker.alive:
+                    self.findings.append(("stuck", f"its children are {worker.children()}, see {worker.log}"))
+                    os.kill(worker.process.pid, signal.SIGUSR1)  # which logs its stacks
+            yield from self._until(lambda: False, 2)
         self.rig.workers.close()
 
     def _start_driver(self) -> subprocess.Popen[bytes] | Forked:
