@@ -109,7 +109,9 @@ def list_cli_cases(sites: dict[int, Site]) -> Iterator[Case]:
         return Case(line, size, timed(lambda n: sites[n].command(f"{line} --task {next(_tasks)} --yes")))
 
     plain = timed(lambda n: sites[n].run("inspect", "--help"))
-    yield replace(reading("dead-letters list --help"), plain=plain)
+    yield replace(reading("dead-letters list --help"), name="--help, against Celery's without an app", plain=plain)
+    with_app = timed(lambda n: sites[n].run("-A", "shop", "inspect", "--help"))
+    yield replace(reading("dead-letters list --help"), name="--help, against Celery's with the app", plain=with_app)
     yield from map(reading, COMMANDS)
     yield acting("dead-letters replay")
     yield acting("dead-letters discard --note obsolete")
