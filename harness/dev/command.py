@@ -5,8 +5,8 @@ from typing import Any
 
 import click
 
-from harness.dev.supervisor import DevRun
 from harness.ops.cli.terminal import EXIT_CODES
+lazy from harness.dev.supervisor import DevRun
 
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 
