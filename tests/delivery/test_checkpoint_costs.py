@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import pytest
-from sqlalchemy import event, text
+from sqlalchemy import event
 
 from harness import UsageError
 from harness.outcomes.outcome import Completed, Dead
@@ -136,17 +136,3 @@ def test_state_that_contains_itself_is_refused():
     state.append(state)
     with pytest.raises(UsageError, match="must be a JSON value"):
         Checkpoint(1, state).encode()
-
-
-@pytest.mark.parametrize(("seconds_left", "is_renewed"), [(3599, False), (1800, True)])
-def test_checkpoint_renews_the_lease_unless_it_is_fresh(runner, place, seconds_left, is_renewed):
-    runner.timeouts = replace(runner.timeouts, recount_lease=3600.0)
-
-    def handler(session, job):
-        job.checkpoint(1)
-        shorten = "UPDATE core.inbox SET leased_until = now() + :left * interval '1 s' RETURNING leased_until"
-        before = session.scalar(text(shorten), {"left": seconds_left})
-        job.checkpoint(2)
-        return place.one("SELECT leased_until FROM core.inbox") > before
-
-    assert runner.run(handler) == Completed(is_renewed)

@@ -11,8 +11,6 @@ from harness.store.fence import Key
 _PREFIX = b"checkpoint "
 #: The most bytes of JSON in a state. Each checkpoint writes its whole state and reads it back.
 MAX_STATE_BYTES = 16 * 2**20
-#: A lease that has this share of its time left is not renewed.
-_FRESH_SHARE = 0.99
 _TOO_LARGE = (
     f"job.checkpoint(state): state exceeds {MAX_STATE_BYTES // 2**20} MiB as JSON. Store the data in a table or a "
     "file, and pass a position or a key."
@@ -56,20 +54,19 @@ class Checkpoints:
 
     def __init__(self, tables: Tables) -> None:
         is_job = "consumer = %(consumer)s AND job_id = %(job_id)s"
-        lease = "make_interval(secs => %(lease)s)"
-        # A new version of the row enters most of the inbox's indexes, so frequent checkpoints do not each write one.
-        is_current = f"""deliveries = %(deliveries)s AND dispatches = 1 AND relay_error IS NULL
-            AND leased_until - clock_timestamp() BETWEEN {lease} * {_FRESH_SHARE} AND {lease}"""
         self._keep = f"""WITH kept AS (
                 UPDATE {tables.processed_jobs.fullname}
                 SET state = 'waiting', processed_at = now(), result = %(checkpoint)s WHERE {is_job}
             ) UPDATE {tables.inbox.fullname} SET deliveries = %(deliveries)s, dispatches = 1, relay_error = NULL,
-                available_at = now(), leased_until = clock_timestamp() + {lease}
-            WHERE %(is_locked)s AND {is_job} AND ({is_current}) IS NOT TRUE RETURNING 1"""
+                available_at = now(), leased_until = clock_timestamp() + make_interval(secs => %(lease)s)
+            WHERE %(is_locked)s AND {is_job} RETURNING 1"""
 
-    def keep(self, sql: DirectSql, key: Key, checkpoint: bytes, row: RunningRow) -> None:
-        """Turn a fence that this transaction holds into a waiting one with a checkpoint, and renew a locked row."""
-        sql.first_row(self._keep, key._asdict() | row._asdict() | {"checkpoint": checkpoint})
+    def keep(self, sql: DirectSql, key: Key, checkpoint: bytes, row: RunningRow) -> bool:
+        """Turn a fence that this transaction holds into a waiting one with a checkpoint, and renew the job's row.
+
+        Return False if there was no locked row to renew.
+        """
+        return sql.first_row(self._keep, key._asdict() | row._asdict() | {"checkpoint": checkpoint}) is not None
 
 
 def _subtract_size(room: int, value: Any) -> int:
