@@ -124,7 +124,7 @@ def call_with_retry[T](operation: Callable[[], T], seconds: float, description: 
     """
     deadline = time.monotonic() + seconds
     longest_pause = 0.1
-    suspicious = 0
+    ambiguous_in_a_row = 0
     try:
         for attempt in count():
             try:
@@ -133,9 +133,13 @@ def call_with_retry[T](operation: Callable[[], T], seconds: float, description: 
                 raise
             except Exception as error:
                 cause = error
-            suspicious = suspicious + 1 if _may_be_at_fault(cause) else 0
-            if time.monotonic() >= deadline or (suspicious and suspicious % PROBE_AFTER == 0 and is_broker_reachable()):
+            if time.monotonic() >= deadline:
                 break
+            ambiguous_in_a_row = ambiguous_in_a_row + 1 if _may_be_at_fault(cause) else 0
+            if ambiguous_in_a_row == PROBE_AFTER:
+                if is_broker_reachable():  # so the callback itself is at fault
+                    break
+                ambiguous_in_a_row = 0
             if attempt == 0:  # log only the type: a broker error may quote the payload
                 log.warning("%s can't be sent now, retrying: %s", description, type(cause).__name__)
             time.sleep(random.uniform(0, longest_pause))
