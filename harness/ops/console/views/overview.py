@@ -356,8 +356,19 @@ def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]], last:
     together = [sum(each) for each in zip(*(bars.get(cause.id, []) for cause in quiet), strict=False)]
     status = StatusLabel("Quiet", "", _since(view, newest.died_at))
     title = f"{'At least ' * is_capped}{pluralize(len(quiet), 'cause')} with no recent failures"
-    item = Item("quiet", status, title, "/causes", f"{names}.", bars=together, urgent=False)
-    return [replace(item, count=sum(cause.open for cause in quiet), is_capped=is_capped, unit=DEAD_LETTER)]
+    item = Item(
+        "quiet",
+        status,
+        title,
+        "/causes",
+        f"{names}.",
+        bars=together,
+        count=sum(cause.open for cause in quiet),
+        urgent=False,
+        is_capped=is_capped,
+        unit=DEAD_LETTER,
+    )
+    return [item]
 
 
 def _since(view: View, at: datetime | None) -> str:
@@ -394,8 +405,11 @@ def _overdue(view: View) -> list[Item]:
         title = title.replace("published", "started")
         detail, do = "No worker is taking due jobs.", "Check the workers of their queues."
     status = StatusLabel("Not sent", "red", f"for {format_duration(late)}")
-    item = Item("overdue", status, title, "/jobs?for=relay", detail, do)
-    return [replace(item, count=due, is_capped=due >= MAX_COUNTED, subjects=("silent:relay",))]
+    href = "/jobs?for=relay"
+    is_capped = due >= MAX_COUNTED
+    return [
+        Item("overdue", status, title, href, detail, do, count=due, is_capped=is_capped, subjects=("silent:relay",))
+    ]
 
 
 def _alert_problems(view: View) -> list[Item]:
