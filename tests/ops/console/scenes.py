@@ -68,9 +68,9 @@ class Scene:
         return self.do(lambda session: self.store.inbox.mark_claimed(session, KEY, 77, seconds_left=seconds))
 
     def start(self):
-        return self.do(
-            lambda session: self.store.get(Statuses).start(DirectSql.of(session), OWNER, 77, "w1", binding=True)
-        )
+        run = Holder(77, SERVICE, KEY.consumer, "j", "pay", None, "w1", 300.0)
+        statuses = self.store.get(Statuses)
+        return self.do(lambda session: statuses.start(DirectSql.of(session), run, binding=True, takes_lease=False))
 
     def stop(self):
         request = StopRequest("by ann: wrong file", True)
