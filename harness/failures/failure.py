@@ -19,6 +19,7 @@ from harness.failures.frames import (
     is_application_file,
     list_frames,
 )
+from harness.failures.tracebacks import format_traceback
 
 NAME_BYTES = 255
 MESSAGE_BYTES = 4 * 1024
@@ -361,6 +362,6 @@ def has_crashed(failures: Iterable[FailureRecord]) -> bool:
 
 def _format(exc: BaseException) -> str:
     try:
-        return "".join(traceback.format_exception(exc))
+        return format_traceback(exc)
     except BaseException:
         return f"{type_name(exc)}: the traceback could not be formatted"

@@ -312,10 +312,10 @@ def test_unusable_type_name_is_recorded() -> None:
 
 
 def test_unformattable_traceback_gets_placeholder(monkeypatch: pytest.MonkeyPatch) -> None:
-    def format_exception(*_: object, **__: object) -> list[str]:
+    def fail(*_: object, **__: object) -> list[str]:
         raise MemoryError
 
-    monkeypatch.setattr(traceback, "format_exception", format_exception)
+    monkeypatch.setattr(traceback.TracebackException, "format", fail)
     assert "could not be formatted" in classify(ValueError("x")).traceback
 
 
