@@ -8,15 +8,15 @@ import logging
 import os
 import time
 from collections import deque
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from threading import get_native_id
 from time import sleep
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Engine
 
 from harness.core.forks import after_fork, detect_fork
 from harness.db.dbapi.drivers import TxStatus, get_backend_pid, get_status
@@ -24,9 +24,6 @@ from harness.db.native_threads import NativeEvent, NativeLock, get_native, start
 from harness.db.timeouts.deadlines import TIMEOUT, shut_down
 from harness.db.timeouts.orphans import END_SESSIONS, HAS_XID, OwnTransaction, evaluate
 from harness.db.timeouts.sockets import measure_silence
-
-if TYPE_CHECKING:
-    from harness.db.database import Database
 
 log = logging.getLogger("harness")
 
@@ -66,6 +63,21 @@ _SESSION_AGE = (
 _BEGAN_IN_USE = "pid = %(pid)s AND extract(epoch FROM xact_start) BETWEEN %(earliest)s AND %(latest)s"
 
 
+class WatchedDatabase(Protocol):
+    """The part of `Database` that the detector uses."""
+
+    engine: Engine
+    patience: float | None
+
+    def clone(self) -> WatchedDatabase: ...
+
+    def connect_in_autocommit_mode(self) -> AbstractContextManager[Connection]: ...
+
+    def distrust_idle_connections(self) -> None: ...
+
+    def dispose(self) -> None: ...
+
+
 class WatchedJob(Protocol):
     """The part of `JobTransaction` that the detector uses."""
 
@@ -78,7 +90,7 @@ class WatchedJob(Protocol):
 class _Use:
     """One use of a connection. Its times are monotonic."""
 
-    database: Database
+    database: WatchedDatabase
     #: The job whose transaction is on the connection.
     job: WatchedJob | None
     is_for_job: bool = field(default_factory=FOR_JOB.get)
@@ -95,7 +107,7 @@ class _Use:
 class _Orphan(NamedTuple):
     """The session of a closed connection. The server may not have noticed, and then keeps its transaction's locks."""
 
-    database: Database
+    database: WatchedDatabase
     transaction: OwnTransaction | None
     pid: int
     #: The monotonic times between which any transaction of its last use began.
@@ -123,7 +135,7 @@ class SilenceDetector:
         self._wake = NativeEvent()
         self._thread_id = 0
 
-    def watch(self, raw: Any, database: Database, job: WatchedJob | None = None) -> None:
+    def watch(self, raw: Any, database: WatchedDatabase, job: WatchedJob | None = None) -> None:
         """Watch a driver's connection to `database` until `release`.
 
         The statement of a `job` may have run for hours, so it also outlasts an unreachable server.
@@ -165,7 +177,7 @@ class SilenceDetector:
                 is_running = self._is_running = bool(self._uses or self._orphans)
 
     def _look(self) -> None:
-        overdue: dict[Database, list[tuple[Any, _Use]]] = {}
+        overdue: dict[WatchedDatabase, list[tuple[Any, _Use]]] = {}
         with self._lock:
             for raw, use in list(self._uses.items()):
                 if _note_wait(raw, use, _EVERY):
@@ -187,7 +199,7 @@ class SilenceDetector:
                 is_first = use.overtaken_at is not None and not use.ask_after
                 use.ask_after = use.waited + (4 * _EVERY if is_first else min(use.waited, LONGEST_GAP))
 
-    def _ask(self, database: Database, uses: list[tuple[Any, _Use]]) -> None:
+    def _ask(self, database: WatchedDatabase, uses: list[tuple[Any, _Use]]) -> None:
         separate = database.clone()
         separate.patience = None
         connecting_since = time.monotonic()
@@ -249,7 +261,7 @@ def _is_direct(probe: Connection, connecting_since: float) -> bool:
     return _is_in_own_session(probe) and bool(evaluate(probe, _SESSION_AGE) <= time.monotonic() - connecting_since)
 
 
-def _keeps_sessions_apart(database: Database, probe: Connection) -> bool:
+def _keeps_sessions_apart(database: WatchedDatabase, probe: Connection) -> bool:
     """Return whether two clients stay in their sessions. A pooler would take turns with them, or reuse one for both."""
     with database.connect_in_autocommit_mode() as second:
         return all(map(_is_in_own_session, (second, second, probe)))

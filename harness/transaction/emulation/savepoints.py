@@ -6,7 +6,7 @@ only if it has written. That never matters if the connection ends before another
 """
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from harness.db import first_savepoint
 from harness.db.dbapi.drivers import TxStatus, get_status, is_asyncpg
@@ -14,13 +14,21 @@ from harness.transaction.emulation.local_settings import SettingsScope
 from harness.transaction.misuse.probes import may_read_locks, read_locks
 from harness.transaction.proxy import ConnectionProxy, SavepointProxy
 
-if TYPE_CHECKING:
-    from harness.transaction.emulation.joined import JoinedProxy
+
+class SavepointOwner(Protocol):
+    """A connection of the application."""
+
+    #: The savepoint that its `rollback()` returns to.
+    savepoint_name: str
+
+    def note_write(self) -> None: ...
+
+    def note_row_locks(self) -> None: ...
 
 
 @dataclass(eq=False)
 class Savepoint:
-    owner: JoinedProxy
+    owner: SavepointOwner
     name: str
     #: The application's name for it, until that is released. Every SQLAlchemy connection uses the same ones.
     alias: str | None = None
@@ -78,12 +86,12 @@ class Savepoints:
         self._releases = []
         self.first.clear()
 
-    def find(self, owner: JoinedProxy, name: str) -> int | None:
+    def find(self, owner: SavepointOwner, name: str) -> int | None:
         """Return the position of the owner's newest savepoint with this name or alias."""
         found = (n for n, each in enumerate(self.stack) if each.owner is owner and name in (each.name, each.alias))
         return max(found, default=None)
 
-    def create(self, owner: JoinedProxy, name: str) -> Savepoint:
+    def create(self, owner: SavepointOwner, name: str) -> Savepoint:
         """Set a savepoint. If the one that came with the fence serves, it keeps its own name."""
         if self._base is None:
             self._base = read_locks(self.run).levels if may_read_locks(self.run) else 0
@@ -131,7 +139,7 @@ class Savepoints:
         for savepoint in self.stack[position:]:
             savepoint.writers = set()
 
-    def has_other_writers(self, owner: JoinedProxy, position: int) -> bool:
+    def has_other_writers(self, owner: SavepointOwner, position: int) -> bool:
         return any(savepoint.writers - {owner} for savepoint in self.stack[position:])
 
     def resolve_provisional(self) -> None:
