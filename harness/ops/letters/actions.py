@@ -8,7 +8,6 @@ from typing import Any
 from sqlalchemy.exc import DBAPIError
 
 from harness.core.lists import read_ids
-from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.maintenance.replay import Progress, Result, discard, discard_many, replay, replay_many
 from harness.ops.access.identity import Permission
@@ -16,9 +15,7 @@ from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import requiring_audit
 from harness.ops.letters.bulk_queries import BulkQueries, BulkRequest
 from harness.ops.letters.edit import edit, validate_edit
-from harness.outcomes.outcome import Events
 from harness.store.dead_letters import Destination
-from harness.store.store import Store
 
 
 class DeadLetterReview(Collaborator):
@@ -38,14 +35,36 @@ class DeadLetterReview(Collaborator):
     ) -> Result:
         """Run a dead job again with its original message. Another task or queue in `to` also requires `edit`."""
         self._authorize([letter_id], *_replay_permissions(to))
-        where = self._address(letter_id)
-        return replay(*where, reason, seen=seen, to=to, then=then, rerun_finished=rerun_finished, no_effect=no_effect)
+        return replay(
+            self.scope.database,
+            self.store,
+            self.service,
+            letter_id,
+            self.actor,
+            self.harness.events,
+            reason,
+            seen=seen,
+            to=to,
+            then=then,
+            rerun_finished=rerun_finished,
+            no_effect=no_effect,
+        )
 
     @requiring_audit()
     def discard(self, letter_id: int, reason: str, *, seen: int | None = None, then: Then = noop) -> Result:
         """Close a dead letter permanently."""
         self._authorize([letter_id], Permission.discard)
-        return discard(*self._address(letter_id), reason, seen=seen, then=then)
+        return discard(
+            self.scope.database,
+            self.store,
+            self.service,
+            letter_id,
+            self.actor,
+            self.harness.events,
+            reason,
+            seen=seen,
+            then=then,
+        )
 
     @requiring_audit()
     def edit(
@@ -95,9 +114,12 @@ class DeadLetterReview(Collaborator):
             if progress is not None:
                 progress(letter_id, result)
 
+        database = self.scope.database
+        events = self.harness.events
         try:
+            where = (database, self.store, self.service, ids, self.actor, events)
             return replay_many(
-                *self._address(ids),
+                *where,
                 note,
                 reason,
                 seen=seen,
@@ -110,7 +132,7 @@ class DeadLetterReview(Collaborator):
         finally:
             if len(results) > 1 and Result.replayed in results.values() and not dry_run:
                 # The replays are committed and audited. Losing this summary of them is no reason to fail.
-                with suppress(DatabaseUnavailable, DBAPIError), self.scope.database.begin("record_bulk") as session:
+                with suppress(DatabaseUnavailable, DBAPIError), database.begin("record_bulk") as session:
                     self.store.get(BulkQueries).record(
                         session, self.service, self.actor, BulkRequest("replay", reason), results
                     )
@@ -129,11 +151,8 @@ class DeadLetterReview(Collaborator):
         """Discard dead letters now, and count the results. The options are those of `replay_many`."""
         ids = read_ids(ids, "ids")
         self._authorize(ids, Permission.discard)
-        return discard_many(*self._address(ids), reason, progress, seen=seen, in_batches=in_batches, dry_run=dry_run)
-
-    def _address[T](self, letters: T) -> tuple[Database, Store, str, T, str, Events]:
-        """Return the first arguments of the functions that replay and discard: what they act on, and who acts."""
-        return self.scope.database, self.store, self.service, letters, self.actor, self.harness.events
+        where = (self.scope.database, self.store, self.service, ids, self.actor, self.harness.events)
+        return discard_many(*where, reason, progress, seen=seen, in_batches=in_batches, dry_run=dry_run)
 
     def _authorize(self, ids: Sequence[int], *permissions: Permission) -> None:
         self.scope.require(Permission.view)
