@@ -17,13 +17,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from harness.arguments import marks
-from harness.arguments.former_digests import (
-    CALLER_DIGEST,
-    ORIGINAL_DIGEST,
-    former_spellings,
-    link_digests,
-    spell_frozen,
-)
+from harness.arguments.former_digests import CALLER_DIGEST, ORIGINAL_DIGEST, former_spellings, link_digests
 from harness.arguments.message import Message, digest, job_key
 from harness.arguments.serialization import (
     Adapter,
@@ -111,8 +105,6 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
                 return True
         except TypeError, ValueError:  # the arguments do not match the signature, so there are no other forms
             return known in (digest(args, kwargs), digest(*marks.map_call(_without_marks, args, kwargs)))
-    if any(digest(*spell_frozen(form)) == known for form in _forms(signature.sent, tuple(args), dict(kwargs))):
-        return True
     forms = (form for given in _former_arguments(signature, args, kwargs) for form in _forms(signature.sent, *given))
     return any(digest(*form) == known for form in islice(forms, _search_limit(args, kwargs)))
 
@@ -121,14 +113,14 @@ def _rewrite_arguments(
     signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Iterator[tuple[inspect.Signature, tuple[Any, Any]]]:
     """Yield the arguments as each kind of producer writes them, with their signature. The cheapest come first."""
-    yield signature.written, (tuple(args), dict(kwargs))
-    yield signature.written, marks.map_call(_without_marks, args, kwargs)
+    yield signature.thawed, (tuple(args), dict(kwargs))
+    yield signature.thawed, marks.map_call(_without_marks, args, kwargs)
     if (edited := _with_stable_edits(signature, args, kwargs)) is not None:
-        yield signature.written, edited
+        yield signature.thawed, edited
     for convert in (rewrite, rewrite_as_sent, rewrite_without_defaults, rewrite_without_factories):
-        yield signature.written, signature.each(args, kwargs, convert)
+        yield signature.thawed, signature.each(args, kwargs, convert)
     if not is_builtin([args, kwargs]):
-        yield signature.written, signature.each(args, kwargs, rewrite_thawed)
+        yield signature.thawed, signature.each(args, kwargs, rewrite_thawed)
     # Earlier releases sent datetimes and UUIDs with kombu's type markers, so they arrived as Python objects.
     yield signature.sent, signature.each(args, kwargs, _as_kombu_value)
 
@@ -172,7 +164,10 @@ def _as_kombu_value(adapter: Adapter, value: Any) -> Any:
 
 
 def named_digest(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-    """Return a digest that all equivalent forms share: arguments by name, without defaults."""
+    """Return a digest that equivalent forms share: arguments by name, without defaults.
+
+    Unique keys and the IDs of conflicts derive from it, so it must not change.
+    """
     with suppress(TypeError, ValueError):
         if named := _digest_by_name(signature.written, *signature.each(args, kwargs, rewrite)):
             return named

@@ -21,7 +21,6 @@ from pydantic import RootModel
 from pydantic_core import to_jsonable_python
 
 from harness.arguments.parts import get_fields, list_written_names
-from harness.core.text import safe_repr
 
 ORIGINAL_DIGEST = "harness_original_digest"
 #: Takes that role in a message with generated values, where `ORIGINAL_DIGEST` vouches for the digest without them.
@@ -56,17 +55,6 @@ def former_spellings(sent: Any, validated: Any) -> Iterator[Any]:
             if (chosen := frozenset(style.symmetric_difference(exceptions))) not in seen:
                 seen.add(chosen)
                 yield _Speller(set(chosen)).spell(sent, validated)
-
-
-def spell_frozen(value: Any, levels: int = 20) -> Any:
-    """Replace each `frozendict` with its repr, from which releases up to 0.12 computed the digest."""
-    if isinstance(value, frozendict):
-        return safe_repr(value)
-    if levels and isinstance(value, dict):
-        return {key: spell_frozen(part, levels - 1) for key, part in value.items()}
-    if levels and isinstance(value, list | tuple):
-        return [spell_frozen(part, levels - 1) for part in value]
-    return value
 
 
 def _subsets(items: list[Any]) -> Iterator[tuple[Any, ...]]:

@@ -112,6 +112,7 @@ def digest(args: object, kwargs: object) -> bytes:
     """Return the SHA-256 of the arguments as canonical JSON, with sorted keys and tuples as lists. Never raises.
 
     The digest distinguishes a duplicate from an ID reused with different arguments. Non-JSON values use their `repr`.
+    Stored keys and IDs derive from it, so it must not change. To make two values equal, give `arguments_match` a form.
     """
     if _is_simple(args) and _is_simple(kwargs):
         try:
@@ -136,7 +137,7 @@ def digest(args: object, kwargs: object) -> bytes:
 _encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), allow_nan=False, default=safe_repr).encode
 
 
-def _without_location(value: Mapping[str, Any]) -> Mapping[str, Any]:
+def _without_location(value: dict[str, Any]) -> dict[str, Any]:
     """Reduce an attachment reference to its hash, so that its location does not affect the digest."""
     return {ATTACHED: value[ATTACHED]} if ATTACHED in value else value
 
@@ -171,7 +172,7 @@ def _canonical(value: object) -> Iterator[str]:
             yield item
         elif isinstance(item, _ContainerEnd):
             inside.discard(item.key)
-        elif isinstance(item, dict | frozendict | list | tuple | set | frozenset):
+        elif isinstance(item, dict | list | tuple | set | frozenset):
             if id(item) in inside:
                 yield '"<cycle>"'
                 continue
@@ -184,7 +185,7 @@ def _canonical(value: object) -> Iterator[str]:
 
 def _pieces(container: Any) -> Iterator[object]:
     """Yield a container's punctuation and keys as tokens, interleaved with its values."""
-    if isinstance(container, dict | frozendict):
+    if isinstance(container, dict):
         yield _Token("{")
         container = _without_location(container)
         pairs = sorted(((_key(key), inner) for key, inner in container.items()), key=lambda pair: pair[0])

@@ -25,6 +25,7 @@ from harness.arguments.serialization import (
     Adapter,
     readable,
     restore_decimals,
+    rewrite,
     rewrite_thawed,
     typed,
     write_exactly,
@@ -381,10 +382,18 @@ class Signature:
 
     @cached_property
     def written(self) -> inspect.Signature:
-        """The `sent` signature with its default values serialized."""
+        """The `sent` signature with its default values serialized. Stored keys depend on this form."""
+        return self._convert_defaults(rewrite)
+
+    @cached_property
+    def thawed(self) -> inspect.Signature:
+        """Like `written`, but each mapping in a default value is a `dict`, as it would be in a message."""
+        return self._convert_defaults(rewrite_thawed)
+
+    def _convert_defaults(self, convert: Callable[[Adapter, Any], Any]) -> inspect.Signature:
         parameters = self.sent.parameters.values()
         declared = {p.name: p.default for p in parameters if p.default is not p.empty}
-        defaults = self.each((), declared, rewrite_thawed)[1]
+        defaults = self.each((), declared, convert)[1]
         return self.sent.replace(parameters=[p.replace(default=defaults.get(p.name, p.default)) for p in parameters])
 
     def find_missing_injected(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
