@@ -7,9 +7,11 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from functools import partial, wraps
+from multiprocessing.context import BaseContext
 from multiprocessing.pool import Pool, ThreadPool
 from multiprocessing.process import BaseProcess
 from typing import Any
+lazy from multiprocessing import forkserver
 
 from harness.core.run_once import run_once
 from harness.jobs.send.outside_sends import PARENT_MAY_SEND, may_send_at_once, watch_sends
@@ -19,7 +21,13 @@ from harness.transaction.transaction import CURRENT, HANDLER
 
 _POOL_METHODS = ("apply_async", "map", "map_async", "starmap", "starmap_async", "imap", "imap_unordered")
 #: The modules whose processes, such as a pool's workers, serve any caller.
-_SERVERS = ("multiprocessing.pool", "multiprocessing.managers", "concurrent.futures.process")
+_SERVERS = (
+    "multiprocessing.pool",
+    "multiprocessing.managers",
+    "concurrent.futures.process",
+    "loky.process_executor",
+    "joblib.externals.loky.process_executor",
+)
 
 
 @dataclass(frozen=True)
@@ -39,12 +47,14 @@ class _Call:
 
 @run_once
 def watch_processes() -> None:
-    """Wrap the methods that hand work to another process. They change nothing outside a job's handler."""
+    """Wrap the methods that hand work to another process. They check nothing outside a job's handler."""
     start: Any = BaseProcess.start
     submit: Any = ProcessPoolExecutor.submit
 
     @wraps(start)
     def start_for_job(process: Any) -> None:
+        if HANDLER.get() is not None or find_thread_context() is not None:
+            _preload_in_fork_server()
         is_server = getattr(getattr(process, "_target", None), "__module__", None) in _SERVERS
         # Not the bound method, which is pickled by a name that a decorator may have changed.
         run = None if is_server else _bind(vars(process).get("run") or partial(_run, process))
@@ -58,15 +68,20 @@ def watch_processes() -> None:
             del process.run  # it refers to the process
 
     @wraps(submit)
-    def submit_for_job(
-        executor: ProcessPoolExecutor, function: Callable[..., Any], /, *args: Any, **kwargs: Any
-    ) -> Any:
-        return submit(executor, _bind(function), *args, **kwargs)
+    def submit_for_job(executor: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return submit(executor, _bind_for_pool(function, executor._mp_context), *args, **kwargs)
 
     BaseProcess.start = start_for_job  # type: ignore[method-assign,assignment]
-    ProcessPoolExecutor.submit = submit_for_job  # type: ignore[method-assign,assignment]
+    ProcessPoolExecutor.submit = submit_for_job  # type: ignore[method-assign]
     for name in _POOL_METHODS:
         setattr(Pool, name, _wrap_pool_method(getattr(Pool, name)))
+
+
+def _preload_in_fork_server() -> None:
+    """Have a fork server that has yet to start import the harness, which would take each of its children a second."""
+    server: Any = vars(forkserver)["_forkserver"]
+    if __name__ not in server._preload_modules:
+        server._preload_modules = [*server._preload_modules, __name__]
 
 
 def _run(process: BaseProcess) -> None:
@@ -75,10 +90,18 @@ def _run(process: BaseProcess) -> None:
 
 def _wrap_pool_method(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
-    def call_for_job(pool: Pool, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        return method(pool, func if isinstance(pool, ThreadPool) else _bind(func), *args, **kwargs)
+    def call_for_job(pool: Any, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return method(pool, func if isinstance(pool, ThreadPool) else _bind_for_pool(func, pool._ctx), *args, **kwargs)
 
     return call_for_job
+
+
+def _bind_for_pool(function: Callable[..., Any], context: BaseContext) -> Callable[..., Any]:
+    """Like `_bind`. A forked pool may have inherited a job, so a call for no job has to say so."""
+    bound = _bind(function)
+    if bound is function and context.get_start_method() == "fork":
+        return _Call(function)
+    return bound
 
 
 def _bind(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -87,5 +110,4 @@ def _bind(function: Callable[..., Any]) -> Callable[..., Any]:
     transaction = thread[CURRENT] if thread else CURRENT.get()
     if transaction is not None and transaction.is_repeatable:
         return _Call(function, ParentJob.describe(transaction), may_send_at_once(thread))
-    # A pool that the handler has forked would otherwise take the call for part of the job's transaction.
     return function if HANDLER.get() is None else _Call(function)

@@ -142,7 +142,7 @@ PATCHES = (
     Patch(
         ["jobs/child_processes.py"],
         "`Process.start`, `ProcessPoolExecutor.submit` and the methods of `multiprocessing.Pool`",
-        "The process; acts inside a job",
+        "The process; acts inside a job, and keeps a forked pool's other calls out of it",
     ),
     Patch(["jobs/send/outside_sends.py"], "`Celery.send_task`", "The process; acts inside a job"),
     Patch(["features/once/open_fences.py"], "`on_retry` and `on_failure`", "A plain task that calls `once()`"),
@@ -234,7 +234,7 @@ INSPECTIONS = (
 OTHER_NAMES = {
     "Python": (
         "_current_frames _exit _exit_callbacks _get_running_loop _getframe _handlerList _is_owned _module_locks _ready "
-        "_target"
+        "_ctx _mp_context _preload_modules _target"
     ),
     "Celery": (
         "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
 from functools import partial, wraps
 from typing import Any
+lazy from concurrent.futures import InterpreterPoolExecutor
 
 from harness.core.run_once import run_once
 from harness.transaction.transaction import CURRENT, JobTransaction
@@ -27,7 +28,9 @@ def watch_threads() -> None:
     @wraps(submit)
     def submit_for_job(executor: ThreadPoolExecutor, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         context = _capture()
-        return submit(executor, partial(_run_for, context, function) if context else function, *args, **kwargs)
+        if context and not isinstance(executor, InterpreterPoolExecutor):  # which cannot be sent a context
+            function = partial(_run_for, context, function)
+        return submit(executor, function, *args, **kwargs)
 
     threading.Thread.start = start_for_job  # type: ignore[method-assign,assignment]
     ThreadPoolExecutor.submit = submit_for_job  # type: ignore[method-assign,assignment]

@@ -5,7 +5,7 @@ import multiprocessing
 import operator
 import os
 import threading
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import InterpreterPoolExecutor, ProcessPoolExecutor
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 
@@ -32,7 +32,8 @@ if USES_DJANGO:
 else:
     Session = orm.sessionmaker(create_engine(URL, poolclass=NullPool))
     harness = Harness(app, sessions=Session)
-multiprocessing.set_forkserver_preload([__name__])
+if os.environ.get("PRELOADS_APP", "yes") == "yes":
+    multiprocessing.set_forkserver_preload([__name__])
 
 
 @contextmanager
@@ -104,7 +105,7 @@ def sends_immediately(task_id):
 
 
 @cache
-def get_executor(method):
+def get_executor(method, owner=None):
     return ProcessPoolExecutor(1, multiprocessing.get_context(method))
 
 
@@ -130,6 +131,8 @@ def hand_over(child, work):
         process.work = work
         process.start()
         process.join()
+    elif kind == "fresh":
+        get_executor(method, owner="fresh").submit(work).exception()
     elif kind == "map":
         get_pool(method).map(operator.call, [work])
     elif kind == "pool":
@@ -148,6 +151,19 @@ def atomic(child: str, work: str, block: str = "", *, job: Job):
 @harness.job(name="awaits")
 async def awaits(work: str, *, job: Job):
     await asyncio.get_running_loop().run_in_executor(get_executor("forkserver"), globals()[work], job.id)
+
+
+@harness.job(name="uses_interpreter")
+def uses_interpreter():
+    with InterpreterPoolExecutor(1) as executor:
+        assert executor.submit(abs, -1).result() == 1
+
+
+@harness.job(name="finds_harness_loaded")
+def finds_harness_loaded():
+    check = "assert 'harness.jobs.child_processes' in __import__('sys').modules"
+    with ProcessPoolExecutor(1, initializer=exec, initargs=(check,)) as executor:
+        executor.submit(abs, -1).result()
 
 
 @harness.job(name="waits", defer_commits=True)

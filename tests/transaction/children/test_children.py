@@ -98,14 +98,31 @@ def test_async_job_follows_the_same_rules(parent):
     assert parent.state.fence(parent.run("awaits", "reads")) == "done"
 
 
-def test_pool_writes_for_a_plain_task_while_a_job_is_running(parent):
+@pytest.mark.parametrize("child", [DEFAULT, "fresh fork"])
+def test_pool_writes_for_a_plain_task_while_a_job_is_running(parent, child):
     with parent.state.engine.connect() as gate:
         gate.exec_driver_sql("SELECT pg_advisory_lock(1)")
-        job_id = parent.client.send_task("waits", [DEFAULT]).id
+        job_id = parent.client.send_task("waits", [child]).id
         until(lambda: parent.state.sql(WAITING))
-        parent.expect_one_write(parent.run("plain", DEFAULT, "writes"))
+        parent.expect_one_write(parent.run("plain", child, "writes"))
+        parent.expect_one_write(parent.run("plain", child, "sends"))
         gate.exec_driver_sql("SELECT pg_advisory_unlock(1)")
     until(lambda: parent.state.fence(job_id) == "done")
+
+
+def test_job_may_compute_in_another_interpreter(parent):
+    assert parent.state.fence(parent.run("uses_interpreter")) == "done"
+
+
+def test_fork_server_imports_the_harness_for_its_children(servers, tmp_path):
+    url, broker = servers.databases().make(), servers.redis_url()
+    environment = {"ADAPTER": "sqlalchemy", "PRELOADS_APP": "no"}
+    worker = Parent(broker, url, tmp_path / "log", options=["-P", "solo"], environment=environment)
+    with closing(State(url)) as worker.state, client(broker) as worker.client:
+        try:
+            assert worker.state.fence(worker.start().run("finds_harness_loaded")) == "done"
+        finally:
+            worker.end()
 
 
 def test_declared_effects_cover_a_send_but_no_write_to_the_database_of_the_job(parent):
