@@ -304,13 +304,28 @@ def _is_identical(sent: Column, received: Any) -> bool:
 
 def _has_same_fields(sent: Any, received: Any) -> bool:
     """Compare every field and private attribute inside two values that `_is_same` has accepted."""
-    if type(sent) is type(received) is list and _is_identical(Column.of(sent), received):
-        return True
-    if is_dataclass(received) and _has_new_attribute(sent, received):
-        return False
-    parts, others = _get_state(sent), _get_state(received)
-    if parts or others:
-        return parts.keys() == others.keys() and all(_has_same_fields(parts[key], others[key]) for key in parts)
+    todo = [(sent, received)]
+    opened: set[tuple[int, int]] = set()  # a validator may link a model to its parent or its neighbour
+    for mine, theirs in todo:
+        if (id(mine), id(theirs)) in opened:
+            continue
+        if type(mine) is type(theirs) is list and _is_identical(Column.of(mine), theirs):
+            continue
+        if is_dataclass(theirs) and _has_new_attribute(mine, theirs):
+            return False
+        parts, others = _get_state(mine), _get_state(theirs)
+        if parts.keys() != others.keys():
+            return False
+        if parts:
+            opened.add((id(mine), id(theirs)))
+            todo += [(part, others[key]) for key, part in parts.items()]
+        elif not _is_same_leaf(mine, theirs):
+            return False
+    return True
+
+
+def _is_same_leaf(sent: Any, received: Any) -> bool:
+    """Compare two values that have no parts."""
     # An object without a value, such as a lock or a client, belongs to its process.
     has_value = isinstance(sent, Enum) or any("__eq__" in vars(base) for base in type(sent).__mro__[:-1])
     is_local = type(received) is type(sent) and not has_value

@@ -227,3 +227,35 @@ def test_equivalent_serialized_forms_match_digest() -> None:
         assert arguments_match(digest((), old), signature, (), now), old
     assert not arguments_match(known, signature, (), forms[0] | {"at": "2026-03-01T12:00:01Z"})
     assert not arguments_match(digest((1,), {}), Signature.of(lambda a: None, {}), ("1",), {}), "JSON is not converted"
+
+
+class Line(BaseModel):
+    quantity: int = 1
+    _order: Any = None
+    _note: str = ""
+
+
+class LinkedOrder(BaseModel):
+    lines: list[Line]
+
+    def model_post_init(self, context: Any) -> None:
+        for line in self.lines:
+            line._order = self
+
+
+def take_linked_order(order: LinkedOrder) -> None: ...
+
+
+def test_model_whose_parts_link_to_it_privately_is_sent() -> None:
+    signature = Signature.of(take_linked_order, {})
+    sent = signature.write([LinkedOrder(lines=[Line(), Line(quantity=2)])], {})
+    assert sent[0] == ({"lines": [{"quantity": 1}, {"quantity": 2}]},)
+    [received] = signature.validate(*sent)[0]
+    assert received.lines[1]._order is received
+
+
+def test_private_link_does_not_hide_an_attribute_that_would_be_lost() -> None:
+    order = LinkedOrder(lines=[Line(), Line()])
+    order.lines[1]._note = "fragile"
+    [left_to_kombu] = Signature.of(take_linked_order, {}).write([order], {})[0]
+    assert left_to_kombu is order
