@@ -19,12 +19,13 @@ _FAILURE_WRITE = (
 )
 _ATTEMPT_WRITE = (
     "called retry() after writes that a plain task would have committed. In a job they are rolled back, which is right "
-    "if the next attempt makes them again. If they must survive the retry, call job.checkpoint() first, or pass "
-    "atomic=False."
+    "if the next attempt makes them again. If they must survive the retry, pass atomic=False, or call "
+    'job.checkpoint(state) first unless the job has effects="external".'
 )
 _RETRY_AFTER_COMMIT = (
     "called retry() after commit(), or raised RetryLater. With defer_commits=True the retry would undo that commit. To "
-    "keep it, call job.checkpoint() instead, or pass atomic=False. To undo it and wait, raise harness.NotReady."
+    "keep it, pass atomic=False in place of defer_commits=True, or call job.checkpoint(state) instead of commit() "
+    'unless the job has effects="external". To undo it and wait, raise harness.NotReady.'
 )
 _WAITED_FOR_SEND = (
     "The tasks that this job has sent start only after it commits. To wait for one, send it inside "

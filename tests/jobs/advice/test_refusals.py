@@ -259,7 +259,7 @@ def test_retry_that_undoes_no_commit_by_surprise_is_allowed(site, name):
 
 @on("psycopg2", "asyncpg")
 def test_retry_later_that_would_undo_a_commit_is_refused(site):
-    assert_dead(site, "commits_and_retries_later", "permanent", "job.checkpoint()")
+    assert_dead(site, "commits_and_retries_later", "permanent", "atomic=False in place of defer_commits=True")
 
 
 @on("psycopg2", "asyncpg")
