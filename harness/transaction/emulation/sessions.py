@@ -28,8 +28,8 @@ _ABANDONED = (
     "defer_commits=True, call commit() to keep them or rollback() to drop them."
 )
 _DROPPED = (
-    "called rollback() and continued, which drops every change of the session, including those for earlier items. To "
-    "drop one item's changes, make them inside `with session.begin_nested():`. To keep the rollback(), pass "
+    "called rollback() and continued or returned. That drops every change of the session, including those for earlier "
+    "items. To drop one item's changes, make them inside `with session.begin_nested():`. To keep the rollback(), pass "
     "defer_commits=True and commit what should stay."
 )
 
