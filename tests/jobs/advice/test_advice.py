@@ -57,7 +57,7 @@ def test_retry_that_would_undo_a_commit_is_refused(site, name):
     """Django has no `commit()` to show that its write should stay."""
     if site.layer != "django":
         assert (site.run(name), site.read_rows(name)) == ("dead", [])
-        assert re.search(r"checkpoint\(\).*atomic=False.*NotReady", site.read_error(name))
+        assert re.search(r"atomic=False.*checkpoint\(state\).*NotReady", site.read_error(name))
     elif name == "logs_attempt":
         assert (site.run(name), site.read_rows(name), site.list_warnings(name)) == ("done", ["200"], ["attempt write"])
     else:
