@@ -53,7 +53,7 @@ class Send(NamedTuple):
 
 
 class Registered(NamedTuple):
-    """What a job finds under its key.
+    """The state of a key when a job is registered under it.
 
     Attributes:
         is_new: A worker screens it for the first time.

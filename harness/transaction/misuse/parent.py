@@ -19,7 +19,7 @@ _UNKNOWN_SERVER = ServerIdentity("", is_standby=False, started="", cluster=None)
 
 
 class ParentJob(NamedTuple):
-    """What a child needs to know of the job that it works for."""
+    """The facts about a job that its child process needs."""
 
     task: str
     #: The name of the job's `Fork`.

@@ -455,7 +455,7 @@ class Process:
 
     @property
     def impact(self) -> tuple[str, str]:
-        """What it means that they are missing, and the fix."""
+        """The effect of their absence, and the fix."""
         return IMPACT.get(self.role, ("", "Start it again."))
 
 
