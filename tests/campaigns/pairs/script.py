@@ -138,9 +138,10 @@ class Script:
             if status and (status.merged_into or send.id) in self._handled and status.state == "cancelled":
                 return status.dead_letter_id is not None or self.case.has("unique/skip")  # its worker writes that
             return bool(status and status.is_finished)
-        letters = self.view.letters[self.case.name]
-        is_dead = any(one["job_id"] == send.id and one["status"] == "pending_review" for one in letters)
-        return is_dead or any(run["id"] == send.id and run["how"] == "returned" for run in self._list_ended())
+        letters = [one for one in self.view.letters[self.case.name] if one["job_id"] == send.id and one["is_open"]]
+        if letters:  # the relay closes one after it has published the replay, which may have finished by then
+            return any(one["status"] == "pending_review" for one in letters)
+        return any(run["id"] == send.id and run["how"] == "returned" for run in self._list_ended())
 
     def _observe(self) -> None:
         self.seen["letters"] = self.view.letters[self.case.name]
