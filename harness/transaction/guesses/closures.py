@@ -24,10 +24,12 @@ from typing import Any, NamedTuple
 from harness.transaction.guesses.global_state import Globals
 from harness.transaction.guesses.references import (
     ANY_KEY,
+    Names,
     find_helpers,
     find_names,
     find_thread_locals,
     is_application_class,
+    join_names,
     read_global,
 )
 
@@ -41,6 +43,8 @@ _SEQUENCES = (list, set, tuple, deque)
 _VALUES: type = type({}.values())
 _MISSING = object()
 _NO_NAMES = frozenset[str]()
+#: What is known of a callback before any of its code has been read.
+_CALL: Names = frozendict(LOAD_ATTR=frozenset(["__call__"]))
 #: A callback that uses one of these drains a buffer, which the handler is expected to change.
 _DRAINS = frozenset(("clear", "pop", "popleft", "popitem", "remove", "discard"))
 #: A callback that uses one of these writes the fields of a Django model back.
@@ -50,7 +54,6 @@ _SCALARS = frozenset((str, int, float, bool, bytes, type(None), ModuleType))
 
 #: The name of an object, for messages, and the object.
 _Reference = tuple[str, Any]
-_Names = dict[str, set[str]]
 
 
 class _Change(NamedTuple):
@@ -114,16 +117,16 @@ class _Recording:
     """The state of some of the objects that a callback leads to.
 
     Attributes:
-        names: The names that the callback and its helpers use, by the instruction that uses them.
+        names: The names that the callback and its helpers use.
         collections: The name, length and first items of each collection.
         fields: The name, place, key and value of each field that the callback reads, and might save if restored.
     """
 
     __slots__ = ("collections", "fields", "has_models", "names", "samples", "values")
 
-    def __init__(self, names: _Names, samples: _Samples) -> None:
+    def __init__(self, names: Names, samples: _Samples) -> None:
         self.samples = samples
-        self.names = {instruction: set(used) for instruction, used in names.items()}
+        self.names = names
         self.values: list[tuple[Any, dict[Any, object]]] = []
         self.collections: list[tuple[str, Any, int, list[Any]]] = []
         self.fields: list[tuple[str, Any, str, object]] = []
@@ -187,10 +190,9 @@ class _Recording:
         yield from (("a default argument", default) for default in defaults)
         yield from find_helpers(read_global(function.__globals__, name) for name in own.get("LOAD_GLOBAL", ()))
 
-    def _read_code(self, function: FunctionType) -> dict[str, frozenset[str]]:
+    def _read_code(self, function: FunctionType) -> Names:
         own = find_names(function.__code__)
-        for instruction, names in own.items():
-            self.names.setdefault(instruction, set()).update(names)
+        self.names = join_names(self.names, own)
         return own
 
     def _record_collection(self, name: str, value: Any) -> Iterable[_Reference]:
@@ -213,9 +215,8 @@ class _Recording:
 
     def read_methods(self, kind: type) -> dict[str, Any]:
         """Read the code of the methods that the callback may call, and return the class's members by the names used."""
-        used = self.names["LOAD_ATTR"]
         members = dict[str, Any]()
-        while new := used - members.keys():
+        while new := self.names["LOAD_ATTR"].difference(members):
             members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
             for _, method in find_helpers(members[key] for key in new - _SAVES):
                 self._read_code(method)
@@ -223,9 +224,9 @@ class _Recording:
 
     def _record_attributes(self, name: str, value: Any) -> Iterator[_Reference]:
         members = self.read_methods(kind := type(value))
-        used = self.names["LOAD_ATTR"] - self.names.get("STORE_ATTR", set())
+        used = self.names["LOAD_ATTR"] - self.names.get("STORE_ATTR", _NO_NAMES)
         if not is_application_class(kind):
-            used = {key for key in used if not key.startswith("_")}
+            used = frozenset(key for key in used if not key.startswith("_"))
         attributes: Any = _read(value, "__dict__")
         attributes = attributes if type(attributes) is dict else {}
         if "_state" in attributes and hasattr(kind, "_meta"):
@@ -236,7 +237,7 @@ class _Recording:
         self.values.append((value, slots))
         yield from ((f"{name}.{key}", inner) for key, inner in (attributes | slots).items() if key in used)
 
-    def _record_model(self, name: str, attributes: dict[str, Any], used: set[str]) -> dict[str, Any]:
+    def _record_model(self, name: str, attributes: dict[str, Any], used: frozenset[str]) -> dict[str, Any]:
         """Record all fields of a Django model, which a template or serializer may read. Add its related objects."""
         state = attributes["_state"]
         if state.adding:  # the callback is waiting for its primary key
@@ -347,7 +348,7 @@ class Recorded:
 
     def __init__(self) -> None:
         #: The latest `_Rest` for each set of names.
-        self.rests: dict[object, _Rest] = {}
+        self.rests: dict[Names, _Rest] = {}
         self.samples = _Samples()
         self._globals = _NO_GLOBALS
 
@@ -388,11 +389,10 @@ class Snapshot:
         self._context = copy_context() if context is None else context
         self._has_models = any(each.has_models for each in self._recordings)
         self._record_thread_locals(self._recordings[-1].names)
-        self._recordings[0].names.clear()  # they take more memory than the state
 
     def _record_references(self, recorded: Recorded | None) -> tuple[list[_Recording], list[FunctionType]]:
         """Record the objects that the callback leads to. Also return the functions among them."""
-        own = _Recording({"LOAD_ATTR": {"__call__"}}, recorded.samples if recorded else _Samples())
+        own = _Recording(_CALL, recorded.samples if recorded else _Samples())
         pending: deque[_Reference] = deque([("the callback", self.callback)])
         visited: dict[int, object] = {}
         first_of_many = None
@@ -403,13 +403,12 @@ class Snapshot:
         functions = [each for each in visited.values() if type(each) is FunctionType]
         if recorded is None or not pending or len(visited) == _MAX_OBJECTS:
             return [own], functions
-        key = tuple((instruction, frozenset(used)) for instruction, used in own.names.items())
-        rest = recorded.rests.get(key)
+        rest = recorded.rests.get(own.names)
         if rest is None or not rest.is_same(pending, visited):
-            rest = recorded.rests[key] = _Rest(_Recording(own.names, own.samples), pending, visited)
+            rest = recorded.rests[own.names] = _Rest(_Recording(own.names, own.samples), pending, visited)
         return [own, rest.recording], functions + rest.functions
 
-    def _record_thread_locals(self, names: _Names) -> None:
+    def _record_thread_locals(self, names: Names) -> None:
         """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
         if not find_thread_locals() or "__dict__" in names["LOAD_ATTR"] or "vars" in names.get("LOAD_GLOBAL", ()):
             return
@@ -420,7 +419,7 @@ class Snapshot:
             with suppress(Exception):  # a subclass runs its `__init__` on first use in each thread
                 self._thread_locals.append((vars(local), dict(vars(local))))
         kinds = ["STORE_ATTR"]
-        if reader.names.get("LOAD_GLOBAL", set()) & {"setattr", "delattr"}:
+        if reader.names.get("LOAD_GLOBAL", _NO_NAMES) & {"setattr", "delattr"}:
             kinds.append("LOAD_CONST")
         self._assigned = frozenset(name for kind in kinds for name in reader.names.get(kind, ()))
 

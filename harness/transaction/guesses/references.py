@@ -16,6 +16,9 @@ ANY_KEY = "\0"
 #: Instructions that count as another one.
 _ALIKE = {"DELETE_ATTR": "STORE_ATTR"}
 
+#: The names that some code uses, by the instruction that uses them.
+type Names = frozendict[str, frozenset[str]]
+
 
 def is_application_class(kind: type) -> bool:
     """Return whether one of the application's modules defines a class."""
@@ -42,17 +45,25 @@ def find_helpers(candidates: Iterable[Any]) -> Iterator[tuple[str, FunctionType]
 
 
 @lru_cache(maxsize=1024)
-def find_names(code: CodeType) -> dict[str, frozenset[str]]:
-    """Return the names in a function and those nested in it, by the instruction that uses them."""
-    names = {"STORE_SUBSCR": frozenset(_find_assigned_keys(code))}
+def find_names(code: CodeType) -> Names:
+    """Return the names in a function and those nested in it."""
+    names = frozendict(STORE_SUBSCR=frozenset(_find_assigned_keys(code)))
     for instruction in dis.get_instructions(code):
         kind = _ALIKE.get(instruction.opname, instruction.opname)
         value = instruction.argval
         is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_GLOBAL", "STORE_DEREF")
         is_name |= kind == "LOAD_CONST" and type(value) is str
-        found = find_names(value) if isinstance(value, CodeType) else {kind: frozenset([value])} if is_name else {}
-        names |= {key: names.get(key, frozenset()) | more for key, more in found.items()}
+        if isinstance(value, CodeType):
+            names = join_names(names, find_names(value))
+        elif is_name:
+            names |= {kind: names.get(kind, frozenset()) | {value}}
     return names
+
+
+@lru_cache(maxsize=1024)
+def join_names(first: Names, second: Names) -> Names:
+    """Return the names in either. Callbacks with the same code share the result."""
+    return first | {kind: first.get(kind, frozenset()) | more for kind, more in second.items()}
 
 
 def _find_assigned_keys(code: CodeType) -> Iterator[str]:
