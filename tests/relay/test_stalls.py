@@ -21,7 +21,9 @@ from harness.relay.leasing import Dispatch
 from harness.relay.loop import Relay
 from harness.store import pauses
 from harness.store.enqueue import Entry
+from harness.store.fence import Key
 from harness.store.inbox import Caps
+from harness.store.ordering import Turn
 from tests.delivery.ordering.lane import Lane
 from tests.rigs.publishing import row_by_row
 from tests.rigs.workers import until
@@ -325,6 +327,31 @@ def test_poll_reads_little_of_a_backlog(lane: Lane, keys: int | None) -> None:
     add(lane, "last", 1)
     assert poll(lane, lane.make_relay(batch=10)) < 600
     assert {"small1", "last1"} <= lane.sent.keys()
+
+
+def _publish_other_keys(lane: Lane) -> None:
+    """Put the jobs of many keys in flight, on many pages, without the statistics showing them."""
+    lane.all("ANALYZE core.inbox")
+    add(lane, "other", 1500, keys=1500)
+    lane.all("UPDATE core.inbox SET leased_until = now() + interval '1 hour', body = repeat('x', 1500)::bytea")
+
+
+def test_poll_does_not_read_the_published_jobs_of_other_keys(lane: Lane) -> None:
+    _publish_other_keys(lane)
+    relay = lane.make_relay()
+    relay.step()
+    lane.put("next")
+    assert poll(lane, relay) < 200
+    assert lane._new == ["next"]
+
+
+def test_job_takes_its_turn_without_reading_the_jobs_of_other_keys(lane: Lane) -> None:
+    _publish_other_keys(lane)
+    lane.put("next")
+    with lane.database.begin() as session:
+        before = session.connection().exec_driver_sql(PAGES).scalar_one()
+        assert lane.store.order.try_lock_key(session, Key("next", "s/t"), 0) is Turn.ours
+        assert session.connection().exec_driver_sql(PAGES).scalar_one() - before < 100
 
 
 def test_backlog_in_one_queue_does_not_hold_up_the_same_job_in_another(lane: Lane) -> None:

@@ -7,12 +7,16 @@ from typing import Any
 
 import pytest
 from celery import Celery
+from sqlalchemy import text
 
 from harness import Harness
 from harness.arguments.message import Message
 from harness.brokers.messages import CONSUMER, DISPATCH, GENERATION, ORDERED, BrokerMessage
 from harness.core.ids import uuid7
+from harness.store.fence import Key
+from harness.store.ordering import Turn
 from harness.worker.pool.child import Reply, trace_job
+from tests.delivery.ordering.lane import Lane
 from tests.rigs.servers import Postgres
 from tests.rigs.statement_log import app, logging_postgres, statements
 
@@ -38,8 +42,6 @@ def relayed(app: Celery, key: str | None) -> Reply:
 
 
 def _key(job_id: str) -> Any:
-    from harness.store.fence import Key
-
     return Key(job_id, "trips/insert")
 
 
@@ -61,3 +63,12 @@ def test_ordering_adds_one_statement_before_and_after_commit(
     if key is not None:
         assert work[-1].startswith("WITH head AS"), "behind the commit, and outside of a transaction"
         assert work[-2] == usual[-1]
+
+
+@pytest.mark.parametrize("setting", ["on", "off"])
+def test_taking_a_turn_leaves_the_handler_its_planner_settings(lane: Lane, setting: str) -> None:
+    lane.put("job")
+    with lane.database.begin() as session:
+        session.execute(text(f"SET LOCAL enable_sort = {setting}"))
+        assert lane.store.order.try_lock_key(session, Key("job", "s/t"), 0) is Turn.ours
+        assert session.scalar(text("SHOW enable_sort")) == setting
