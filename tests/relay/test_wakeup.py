@@ -12,6 +12,7 @@ import pytest
 from sqlalchemy import text
 
 from harness.relay import loop as relay_module
+from harness.relay.key_pace import KeyPace
 from harness.relay.wake_up import WakeUp
 from harness.store.inbox import Caps
 from harness.store.ordering import notify_channel
@@ -81,6 +82,16 @@ def test_relay_does_not_rest_after_jobs_that_waited_for_others(lane: Lane, liste
         lane.all("UPDATE core.inbox SET generation = nextval('core.inbox_generation')")
     assert _run_one_pass(lane, listener, caps=lambda: Caps(default=5 if kind == "capped" else None)) == 0
     assert len(lane.sent) == 5
+
+
+@pytest.mark.parametrize(("keys", "rests"), [("ab", False), ("abc", True)])
+def test_relay_rests_for_as_long_as_a_stream_of_keys_can_afford(
+    lane: Lane, listener: WakeUp, monkeypatch: pytest.MonkeyPatch, keys: str, rests: bool
+) -> None:
+    monkeypatch.setattr(KeyPace, "find_longest_rest", lambda self: 1e-6)
+    for key in keys:
+        lane.put(key, key=key)
+    assert _run_one_pass(lane, listener) == (1e-6 if rests else 0)
 
 
 def test_relay_does_not_rest_between_the_batches_of_a_backlog(lane: Lane, listener: WakeUp) -> None:
