@@ -4,7 +4,7 @@ import copy
 import logging
 import re
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from functools import lru_cache
@@ -20,7 +20,9 @@ from harness.arguments.marks import Marks, Path
 from harness.arguments.parts import (
     Column,
     Group,
+    Mappings,
     Records,
+    Sequences,
     Serialized,
     checksum,
     get_fields,
@@ -73,12 +75,10 @@ def _mark_column(column: Column, received: list[Any]) -> list[Marks]:
         theirs = group.select(received)
         if issubclass(group.kind, Serialized):
             marks = list(map(get_kept_marks, group.values))
-        elif issubclass(group.kind, RootModel):
-            marks = [each.get("parts", {}).get("root", _NO_MARKS) for each in _mark_parts(group, theirs)]
-        elif issubclass(group.kind, BaseModel):
-            marks = _mark_models(group, theirs, _mark_parts(group, theirs))
+        elif isinstance(group, Records):
+            marks = _add_own_marks(group, theirs, _mark_fields(group, theirs))
         else:
-            marks = _mark_parts(group, theirs)
+            marks = _add_own_marks(group, theirs, _mark_items(group, theirs))
         if len(marks) == len(found):
             return marks
         for row, each in zip(group.rows, marks, strict=True):
@@ -86,20 +86,32 @@ def _mark_column(column: Column, received: list[Any]) -> list[Marks]:
     return found
 
 
-def _mark_parts(group: Group, received: list[Any]) -> list[Marks]:
-    """Return the marks that each value has on account of its fields or items."""
-    if isinstance(group, Records):
-        if fields := {name: _mark_column(*pair) for name, pair in group.pair(received, _MARKED).items()}:
-            shapes = zip(*(map(id, marks) for marks in fields.values()), strict=True)
-            return _build_distinct(shapes, lambda row: _join((name, marks[row]) for name, marks in fields.items()))
-    elif group.items.holds(_MARKED):
-        items = _mark_column(group.items, group.list_items(received))
-        spans = list(starmap(slice, pairwise(accumulate(group.sizes, initial=0))))
-        keys = group.list_keys()
-        ids = tuple(map(id, items))
-        layouts = zip(keys, map(ids.__getitem__, spans), strict=True)
-        return _build_distinct(layouts, lambda row: _join(zip(keys[row], items[spans[row]], strict=True)))
-    return [_NO_MARKS] * len(received)
+def _add_own_marks(group: Group, received: list[Any], inner: list[Marks]) -> list[Marks]:
+    """Return the marks of each value, given those that it has on account of its fields or items."""
+    if issubclass(group.kind, RootModel):
+        return [each.get("parts", {}).get("root", _NO_MARKS) for each in inner]
+    if issubclass(group.kind, BaseModel):
+        return _mark_models(group, received, inner)
+    return inner
+
+
+def _mark_fields(group: Records, received: list[Any]) -> list[Marks]:
+    fields = {name: _mark_column(*pair) for name, pair in group.pair(received, _MARKED).items()}
+    if not any(map(any, fields.values())):
+        return [_NO_MARKS] * len(received)
+    shapes = zip(*(map(id, marks) for marks in fields.values()), strict=True)
+    return _build_distinct(shapes, lambda row: _join((name, marks[row]) for name, marks in fields.items()))
+
+
+def _mark_items(group: Sequences | Mappings, received: list[Any]) -> list[Marks]:
+    items = _mark_column(group.items, group.list_items(received)) if group.items.holds(_MARKED) else []
+    if not any(items):
+        return [_NO_MARKS] * len(received)
+    spans = list(starmap(slice, pairwise(accumulate(group.sizes, initial=0))))
+    keys = group.list_keys()
+    ids = tuple(map(id, items))
+    layouts = zip(keys, map(ids.__getitem__, spans), strict=True)
+    return _build_distinct(layouts, lambda row: _join(zip(keys[row], items[spans[row]], strict=True)))
 
 
 def _join(pairs: Iterable[tuple[Any, Marks]]) -> Marks:
@@ -116,13 +128,7 @@ def _mark_models(group: Group, received: list[Any], inner: list[Marks]) -> list[
         return inner
     is_compared = all(issubclass(kind, BaseModel) for kind in set(map(type, received)))
     contents = group.list_contents(received)
-    checksums = {
-        name: [
-            _SET if name in fields_set else _try_checksum(content.get(name))
-            for fields_set, content in zip(fields_sets, contents, strict=True)
-        ]
-        for name in ever_unset
-    }
+    checksums = {name: _list_checksums(name, fields_sets, contents) for name in ever_unset}
 
     def build(row: int) -> Marks:
         marks = inner[row].copy()
@@ -137,6 +143,23 @@ def _mark_models(group: Group, received: list[Any], inner: list[Marks]) -> list[
         return marks
 
     return _build_distinct(zip(map(id, inner), *checksums.values(), strict=True), build)
+
+
+def _list_checksums(name: str, fields_sets: list[Container[str]], contents: list[dict[str, Any]]) -> list[int | None]:
+    """Return the checksum of one field in each model, or `_SET`. A default is usually one object in all of them."""
+    checksums: list[int | None] = []
+    last_value = None
+    last_checksum = _try_checksum(None)
+    for fields_set, content in zip(fields_sets, contents, strict=True):
+        if name in fields_set:
+            checksums.append(_SET)
+            continue
+        value = content.get(name)
+        if value is not last_value:
+            last_value = value
+            last_checksum = _try_checksum(value)
+        checksums.append(last_checksum)
+    return checksums
 
 
 def _build_distinct(shapes: Iterable[Hashable], build: Callable[[int], Marks]) -> list[Marks]:

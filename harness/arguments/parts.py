@@ -1,6 +1,7 @@
 """Take a value apart: one container at a time with `get_parts`, or all of a class at once with a `Column`."""
 
 import dataclasses
+import marshal
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -23,6 +24,9 @@ type ClassInfo = type | tuple[type, ...]
 _SCALARS = (str, int, float, type(None))
 _COLLECTIONS = (Mapping, list, tuple, deque, set, frozenset)
 _UNMARKED = levels.LEAVES - {Decimal}
+_JSON_TYPES = frozenset((*_SCALARS, bool, dict, list))
+#: Later versions of the format also record which objects are shared or interned.
+_MARSHAL_VERSION = 2
 _CACHED_CLASSES = 1024
 _EMPTY_CHECKSUM = zlib.crc32(ascii("[]").encode())
 #: The checksum of a longer string is not cached, which would keep the string alive.
@@ -158,15 +162,24 @@ class Column:
         self.values = values
         self._types = list(map(type, values))
         self.kinds = set(self._types)
+        self._is_mixed = len(self.kinds) > 1
+        self._leaf_kinds = {kind for kind in self.kinds if not _has_parts(kind)}
         self.groups: list[Group] = []
-        is_mixed = len(self.kinds) > 1
-        for kind in list(filter(_has_parts, self.kinds)):
-            rows = [row for row, each in enumerate(self._types) if each is kind] if is_mixed else range(len(values))
+        for kind in self.kinds - self._leaf_kinds:
+            rows = self._find_rows(kind)
             alike = _select(values, rows)
-            fields = _read_fields(kind, alike)
-            group = Containers(kind, rows, alike) if fields is None else Records(kind, rows, alike, fields)
-            self.groups.append(group)
-            self.kinds |= group.kinds
+            if fields := _read_fields(kind, alike):
+                self.groups.append(Records(kind, rows, alike, fields))
+            elif _are_read_in_order({kind}, alike):
+                self.groups.append(Sequences(kind, rows, alike))
+            else:
+                self.groups.append(Mappings(kind, rows, alike))
+        self.kinds.update(*(group.kinds for group in self.groups))
+
+    def _find_rows(self, kind: type) -> Sequence[int]:
+        if not self._is_mixed:
+            return range(len(self.values))
+        return [row for row, each in enumerate(self._types) if each is kind]
 
     @staticmethod
     def of(value: Any) -> Column:
@@ -182,19 +195,26 @@ class Column:
 
     def holds(self, kind: ClassInfo) -> bool:
         """Return whether a value or one of its parts may be an instance of `kind`."""
-        return self.is_unknown or any(map(issubclass, self.kinds, repeat(kind)))
+        return self.is_unknown or any(issubclass(each, kind) for each in self.kinds)
 
     def is_identical(self, others: list[Any]) -> bool:
         """Return whether `others` have the same classes and state throughout. False may mean that it is unknown."""
+        if self.groups and self.kinds <= _JSON_TYPES and _is_same_json(self.values, others):
+            return True
         if self._types != list(map(type, others)):
             return False
+        if not self._has_same_leaves(others):
+            return False
+        return all(group.is_identical(group.select(others)) for group in self.groups)
+
+    def _has_same_leaves(self, others: list[Any]) -> bool:
+        """Compare the values that have no parts."""
         if not self.groups:
             return self.values == others
-        if len(self.groups[0].rows) < len(others):
-            is_leaf = [not _has_parts(kind) for kind in self._types]
-            if list(compress(self.values, is_leaf)) != list(compress(others, is_leaf)):
-                return False
-        return all(group.is_identical(group.select(others)) for group in self.groups)
+        if not self._leaf_kinds:
+            return True
+        is_leaf = list(map(self._leaf_kinds.__contains__, self._types))
+        return list(compress(self.values, is_leaf)) == list(compress(others, is_leaf))
 
 
 class _Unknown:
@@ -240,7 +260,9 @@ class Records(_Group):
     def pair(self, others: list[Any], kind: ClassInfo) -> dict[str, tuple[Column, list[Any]]]:
         """Return the column of each field that holds a `kind`, and the same field of the `others`."""
         columns = {name: column for name, column in self.columns.items() if column.holds(kind)}
-        contents = self.list_contents(others) if columns else []
+        if not columns:
+            return {}
+        contents = self.list_contents(others)
         return {name: (column, [each.get(name) for each in contents]) for name, column in columns.items()}
 
     def is_identical(self, others: list[Any]) -> bool:
@@ -252,49 +274,87 @@ class Records(_Group):
         return all(column.is_identical(fields[name]) for name, column in self.columns.items())
 
 
-class Containers(_Group):
-    """Any other values with parts. One column has the `items` of them all, and `sizes` the number in each."""
+class Sequences(_Group):
+    """Lists, tuples or sets. One column has the `items` of them all, and `sizes` the number in each."""
 
     def __init__(self, kind: type, rows: Sequence[int], values: list[Any]) -> None:
         super().__init__(kind, rows, values)
         _reject_cycles(values)
-        self._contents = None if _are_sequences(values) else _list_contents(values)
-        self.sizes = list(map(len, self._contents or values))
-        self.items = Column(_flatten(values if self._contents is None else map(dict.values, self._contents)))
+        self.sizes = _list_sizes(values)
+        self.items = Column(_flatten(values))
         self.kinds = self.items.kinds
 
-    def list_keys(self) -> Sequence[range | tuple[str, ...]]:
-        """Return the indexes or keys of each value's items."""
-        return list(map(range, self.sizes)) if self._contents is None else list(map(tuple, self._contents))
+    def list_keys(self) -> list[range]:
+        """Return the indexes of each value's items."""
+        return list(map(range, self.sizes))
 
     def list_items(self, others: list[Any]) -> list[Any]:
         """Return the parts of `others` that correspond to `items`. A missing one is None."""
-        if self._contents is None and _are_sequences(others) and self.sizes == list(map(len, others)):
+        if _are_read_in_order(set(map(type, others)), others) and self.sizes == _list_sizes(others):
             return _flatten(others)
-        pairs = zip(_list_contents(others), self.list_keys(), strict=True)
-        return [content.get(str(key)) for content, keys in pairs for key in keys]
+        return _look_up(others, self.list_keys())
 
     def is_identical(self, others: list[Any]) -> bool:
-        if self._contents is None:
-            return self.sizes == list(map(len, others)) and self.items.is_identical(_flatten(others))
+        return self.sizes == _list_sizes(others) and self.items.is_identical(_flatten(others))
+
+
+class Mappings(_Group):
+    """Dictionaries, or any other values whose parts are read by key. They have `items` and `sizes` like `Sequences`."""
+
+    def __init__(self, kind: type, rows: Sequence[int], values: list[Any]) -> None:
+        super().__init__(kind, rows, values)
+        _reject_cycles(values)
+        self._contents = _list_contents(values)
+        self.sizes = _list_sizes(self._contents)
+        self.items = Column(_flatten_values(self._contents))
+        self.kinds = self.items.kinds
+
+    def list_keys(self) -> list[tuple[str, ...]]:
+        """Return the keys of each value's items."""
+        return list(map(tuple, self._contents))
+
+    def list_items(self, others: list[Any]) -> list[Any]:
+        """Return the parts of `others` that correspond to `items`. A missing one is None."""
+        return _look_up(others, self.list_keys())
+
+    def is_identical(self, others: list[Any]) -> bool:
         if self.kind is dict:
-            has_same_keys = Column(_flatten(self.values)).is_identical(_flatten(others))
-            return has_same_keys and self._has_same_items(others)
-        if not issubclass(self.kind, BaseModel) or not _list_fields(self.kind):
-            return False
+            keys = Column(_flatten(self.values))
+            return keys.is_identical(_flatten(others)) and self._has_same_items(others)
+        if issubclass(self.kind, BaseModel) and _list_fields(self.kind):
+            return self._are_same_models(others)
+        return False
+
+    def _are_same_models(self, others: list[Any]) -> bool:
+        """Compare models that are no `Records`, because they have extra, excluded or missing fields."""
         contents = _list_contents(others)
-        return (
-            _flatten(self._contents) == _flatten(contents)
-            and self._has_same_items(contents)
-            and self._has_same_private_state(others)
-            and _are_equal_builtins(_list_unsent(self.values, self._contents), _list_unsent(others, contents))
-        )
+        if _flatten(self._contents) != _flatten(contents):
+            return False
+        if not self._has_same_items(contents) or not self._has_same_private_state(others):
+            return False
+        return _are_equal_builtins(_list_unsent(self.values, self._contents), _list_unsent(others, contents))
 
     def _has_same_items(self, contents: list[dict[Any, Any]]) -> bool:
-        return self.sizes == list(map(len, contents)) and self.items.is_identical(_flatten(map(dict.values, contents)))
+        return self.sizes == _list_sizes(contents) and self.items.is_identical(_flatten_values(contents))
 
 
-type Group = Records | Containers
+type Group = Records | Sequences | Mappings
+
+
+def _look_up(values: list[Any], keys: Iterable[Iterable[int | str]]) -> list[Any]:
+    """Return the parts that each value has under its own `keys`, in one list."""
+    found = []
+    for content, own_keys in zip(_list_contents(values), keys, strict=True):
+        found += [content.get(str(key)) for key in own_keys]
+    return found
+
+
+def _is_same_json(ones: list[Any], others: list[Any]) -> bool:
+    """Compare nested JSON without a walk. Unlike `==`, marshal tells 1 from 1.0 and True, and sees the keys' order."""
+    try:
+        return ones == others and marshal.dumps(ones, _MARSHAL_VERSION) == marshal.dumps(others, _MARSHAL_VERSION)
+    except ValueError:  # it writes only built-in types, and no subclass
+        return False
 
 
 def _are_equal_builtins(ones: list[Any], others: list[Any]) -> bool:
@@ -304,15 +364,18 @@ def _are_equal_builtins(ones: list[Any], others: list[Any]) -> bool:
 
 def _list_unsent(models: list[Any], contents: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the attributes of each model that are not among its parts, such as an excluded field."""
-    pairs = zip(map(_ATTRIBUTES, models), contents, strict=True)
-    return [{name: each for name, each in held.items() if each is not sent.get(name)} for held, sent in pairs]
+    unsent = []
+    for model, sent in zip(models, contents, strict=True):
+        unsent.append({name: value for name, value in vars(model).items() if value is not sent.get(name)})
+    return unsent
 
 
 def _list_contents(values: list[Any]) -> list[dict[str, Any]]:
+    """Return what `get_parts` returns for each value, to read only. Dictionaries with text keys are not copied."""
     kinds = set(map(type, values))
     if not any(map(_has_parts, kinds)):
         return [{}] * len(values)
-    if kinds == {dict} and {str}.issuperset(map(type, chain.from_iterable(values))):
+    if kinds == {dict} and _collect_item_kinds(values) <= {str}:
         return values
     return list(map(get_parts, values))
 
@@ -344,11 +407,10 @@ def _read_fields(kind: type, values: list[Any]) -> dict[str, list[Any]] | None:
         return None
 
 
-def _are_sequences(values: list[Any]) -> bool:
+def _are_read_in_order(kinds: set[type], values: list[Any]) -> bool:
     """Return whether the values can be read in their own order. That of a set matters if an item needs a mark."""
-    kinds = set(map(type, values))
     if kinds <= {set, frozenset}:
-        return _UNMARKED.issuperset(map(type, chain.from_iterable(values)))
+        return _collect_item_kinds(values) <= _UNMARKED
     return kinds <= {list, tuple}
 
 
@@ -360,9 +422,22 @@ def _reject_cycles(values: list[Any]) -> None:
         deque(walk(list(repeated.values())), maxlen=0)
 
 
+def _collect_item_kinds(containers: list[Any]) -> set[type]:
+    """Return the classes of the items, or of the keys if these are dictionaries."""
+    return set(map(type, chain.from_iterable(containers)))
+
+
 def _select(values: list[Any], rows: Sequence[int]) -> list[Any]:
     return values if len(rows) == len(values) else list(map(values.__getitem__, rows))
 
 
 def _flatten(containers: Iterable[Iterable[Any]]) -> list[Any]:
     return list(chain.from_iterable(containers))
+
+
+def _flatten_values(dictionaries: list[dict[Any, Any]]) -> list[Any]:
+    return _flatten(map(dict.values, dictionaries))
+
+
+def _list_sizes(containers: list[Any]) -> list[int]:
+    return list(map(len, containers))

@@ -16,7 +16,10 @@ def is_builtin(value: Any) -> bool:
     """Return whether a value consists only of `BUILTINS`, without their subclasses, and is not too deep."""
     level = [value]
     for _ in range(_MAX_LEVELS):
-        if not BUILTINS.issuperset(map(type, level)):
+        kinds = set(map(type, level))
+        if kinds <= LEAVES:
+            return True
+        if not kinds <= BUILTINS:
             return False
         containers = {id(each): each for each in level if type(each) not in LEAVES}
         level = [part for each in containers.values() for part in (each.values() if type(each) is dict else each)]

@@ -14,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, TypeAdapter, fie
 from harness import Harness
 from harness.arguments import marks
 from harness.arguments.models import find_unset
+from harness.arguments.parts import Column
 from harness.arguments.serialization import write_exactly, write_marked
 
 
@@ -55,6 +56,16 @@ class Basket(BaseModel):
     item: Item
 
 
+class Stage(Enum):
+    new = "new"
+
+
+class Staged(BaseModel):
+    id: int
+    stage: Stage = Stage.new
+    last_stage: Stage = Stage.new
+
+
 @pytest.mark.parametrize(
     "build",
     [
@@ -63,6 +74,7 @@ class Basket(BaseModel):
         pytest.param(lambda number: Basket(item=Item(id=number, name="x", tags=[], note=None)), id="nested"),
         pytest.param(lambda number: Basket(item=Item(id=number, name="x")), id="nested and unset"),
         pytest.param(lambda number: Noted(id=number, notes={"tags": ["a"]}), id="any"),
+        pytest.param(lambda number: Staged(id=number), id="unset enums"),
         pytest.param(Row, id="dataclass"),
         pytest.param(lambda number: Slotted(Decimal(number)), id="slots"),
     ],
@@ -168,3 +180,10 @@ def test_set_and_unset_field_deep_in_a_long_list_are_found():
     assert write_marked(adapter, [*orders, Order(items=[], sizes={8, 1})])[20]["sizes"] == [1, 8]
     written = write_marked(adapter, [*orders, Order(items=[Item(id=1, name="x", tags=[])], sizes=None)])
     assert marks.get_marks(written)["parts"]["20"]["parts"]["items"]["parts"]["0"]["unset"] == ["note"]
+
+
+@pytest.mark.parametrize("received", [{"a": [1.0], "b": 2}, {"a": [True], "b": 2}, {"b": 2, "a": [1]}], ids=str)
+def test_equal_json_with_another_type_or_order_is_not_identical(received):
+    column = Column.of(Noted(id=1, notes={"a": [1], "b": 2}))
+    assert column.is_identical([Noted(id=1, notes={"a": [1], "b": 2})])
+    assert not column.is_identical([Noted(id=1, notes=received)])
