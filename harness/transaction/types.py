@@ -99,7 +99,8 @@ class TransactionObserver(Protocol):
     def after_handler(self) -> None:
         """The handler has returned, and its writes are verified."""
 
-    def before_commit(self) -> None: ...
+    def before_commit(self, *, completes: bool) -> None:
+        """A COMMIT is about to be sent. If it `completes` the job, no retry follows it."""
 
     def before_callbacks(self) -> None: ...
 

@@ -49,10 +49,10 @@ class EngineTransaction(JobTransaction):
         super().resume(read_only=read_only)
         self._needs_reset = True
 
-    def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
+    def commit(self, *, final: bool = True, completes: bool = True) -> Committed | RolledBack | Unknown:
         if final:
             self._request_reset()
-        return super().commit(final=final)
+        return super().commit(final=final, completes=completes)
 
     def rollback(self) -> None:
         self._request_reset()

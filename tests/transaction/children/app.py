@@ -14,7 +14,7 @@ import django
 from celery import Celery, current_task
 from django.conf import settings
 from django.db import connection, transaction
-from sqlalchemy import NullPool, create_engine, make_url, orm
+from sqlalchemy import NullPool, create_engine, event, make_url, orm, select
 
 from harness import Harness, Job
 
@@ -151,6 +151,39 @@ def atomic(child: str, work: str, block: str = "", *, job: Job):
 @harness.job(name="awaits")
 async def awaits(work: str, *, job: Job):
     await asyncio.get_running_loop().run_in_executor(get_executor("forkserver"), globals()[work], job.id)
+
+
+def writes_on_signal(ready, go, task_id):
+    ready.set()
+    go.wait()
+    writes(task_id)
+
+
+@harness.job(name="outlived")
+def outlived(session: orm.Session, method: str, moment: str, *, job: Job):
+    """Start a child, and let it write at `moment`."""
+    context = multiprocessing.get_context(method)
+    ready, go = context.Event(), context.Event()
+    process = context.Process(target=writes_on_signal, args=[ready, go, job.id])
+    process.start()
+    ready.wait()
+
+    def let_write(*_):
+        go.set()
+        process.join()
+
+    if moment == "commit":
+        job.commit()
+        let_write()
+    elif moment == "checkpoint":
+        if job.state is None:
+            job.checkpoint(1)
+        let_write()
+    elif USES_DJANGO:
+        transaction.on_commit(let_write)
+    else:
+        event.listen(session, "after_commit", let_write, once=True)
+        session.execute(select(1))  # a session that is never used has no commit
 
 
 @harness.job(name="uses_interpreter")

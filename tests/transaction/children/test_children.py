@@ -93,6 +93,18 @@ def test_pool_that_has_served_a_job_writes_for_other_tasks(parent, child, task):
     parent.expect_one_write(parent.run(task, child, "sends"))
 
 
+@pytest.mark.parametrize("moment", ["commit", "callback"])
+@pytest.mark.parametrize("method", ["forkserver", "fork"])
+def test_child_may_write_once_the_job_has_committed(parent, method, moment):
+    job_id = parent.run("outlived", method, moment)
+    until(lambda: parent.has_logged(f"completed job_id={job_id}"))
+    assert (parent.state.letter(job_id), parent.state.effects(job_id)) == (None, 1)
+
+
+def test_child_may_not_write_after_a_checkpoint(parent):
+    assert "in a child process" in parent.get_refusal(parent.run("outlived", "forkserver", "checkpoint"))
+
+
 def test_async_job_follows_the_same_rules(parent):
     assert "in a child process" in parent.get_refusal(parent.run("awaits", "writes"))
     assert parent.state.fence(parent.run("awaits", "reads")) == "done"
