@@ -112,10 +112,16 @@ def open_test_engine(harness: Harness, url: str, test: Any, fixtures: Collection
     if theirs and is_same and ("harness_async_session" in fixtures or _runs_async_job(harness, test)):
         with open_blocking_engine(theirs, harness.database) as engine:
             yield engine
-    elif url in _reused:
+    elif url in _reused and not _is_set_up_by_listeners(_reused[url]):
         yield _reused[url].execution_options()  # a copy, so that a test's listeners end with it
     else:
         yield create_engine(target, poolclass=NullPool)
+
+
+def _is_set_up_by_listeners(engine: Engine) -> bool:
+    """Return whether the application sets up the new connections of every engine. A reset would undo that."""
+    events = engine.pool.dispatch
+    return bool(events.connect.parent_listeners or events.first_connect.parent_listeners)
 
 
 def _runs_async_job(harness: Harness, test: Any) -> bool:

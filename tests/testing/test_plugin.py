@@ -150,6 +150,34 @@ def test_tests_share_a_connection_but_not_its_state(tmp_path: Path, database: st
     assert "2 passed" in out, out
 
 
+ON_CONNECT = """\
+import pytest
+from sqlalchemy import Engine, event, text
+
+
+@event.listens_for(Engine, "{name}")
+def set_up(connection, record):
+    connection.cursor().execute("SET TIME ZONE 'Asia/Tokyo'")
+    connection.commit()
+    record.info["zone"] = "Asia/Tokyo"
+
+
+@pytest.mark.parametrize("turn", [1, 2])
+def test_turn(harness_connection, turn):
+    assert harness_connection.scalar(text("SHOW TIME ZONE")) == harness_connection.info["zone"]
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("name", ["connect", "first_connect"])
+def test_each_test_has_what_a_listener_of_all_engines_sets_up(tmp_path: Path, database: str, name: str) -> None:
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "test_shop.py").write_text(ON_CONNECT.format(name=name))
+    (tmp_path / "pytest.ini").write_text(f"{INI}harness_app = shop:app\n")
+    out = run(tmp_path, HARNESS_DATABASE_URL=database, PYTHONPATH=str(ROOT))
+    assert "2 passed" in out, out
+
+
 WITHOUT_A_BROKER = """\
 import psutil
 from shop import buy
