@@ -91,7 +91,9 @@ SECTIONS = {
     "width": Section(
         "benchmarks.width",
         "Features and interfaces",
-        "Each row is timed at a usual size and at ten times that. A time above 1 is slower than plain Celery.",
+        "Each row is timed at a usual size and at ten times that. A time above 1 is slower than plain Celery.\n"
+        "Beside a job with an option, plain Celery only runs the task: it stores no status, merges nothing and keeps\n"
+        "no order. `/audit` reads up to about 10,000 rows, to show one action on many dead letters as one entry.",
     ),
 }
 
