@@ -37,9 +37,13 @@ class Fork:
         """Whether the job has ended. A pool of children may go on to serve other tasks."""
         return bool(self._buffers[0][0])
 
-    def end(self) -> None:
+    @is_over.setter
+    def is_over(self, value: bool) -> None:
         for buffer in self._buffers:
-            buffer[0] = 1
+            buffer[0] = value
+
+    def end(self) -> None:
+        self.is_over = True
         if self._named is not None:
             with suppress(FileNotFoundError):  # a cleaner of temporary files has removed it
                 self._named.unlink()

@@ -14,7 +14,7 @@ import django
 from celery import Celery, current_task
 from django.conf import settings
 from django.db import connection, transaction
-from sqlalchemy import NullPool, create_engine, event, make_url, orm, select
+from sqlalchemy import NullPool, create_engine, event, make_url, orm, select, text
 
 from harness import Harness, Job
 
@@ -159,7 +159,7 @@ def writes_on_signal(ready, go, task_id):
     writes(task_id)
 
 
-@harness.job(name="outlived")
+@harness.job(name="outlived", max_retries=0)
 def outlived(session: orm.Session, method: str, moment: str, *, job: Job):
     """Start a child, and let it write at `moment`."""
     context = multiprocessing.get_context(method)
@@ -175,6 +175,13 @@ def outlived(session: orm.Session, method: str, moment: str, *, job: Job):
     if moment == "commit":
         job.commit()
         let_write()
+    elif moment == "failed commit":
+        session.execute(text("CREATE TEMP TABLE twice (n int UNIQUE DEFERRABLE INITIALLY DEFERRED) ON COMMIT DROP"))
+        session.execute(text("INSERT INTO twice VALUES (1), (1)"))
+        try:
+            job.commit()
+        finally:
+            let_write()
     elif moment == "checkpoint":
         if job.state is None:
             job.checkpoint(1)

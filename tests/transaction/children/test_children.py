@@ -101,6 +101,11 @@ def test_child_may_write_once_the_job_has_committed(parent, method, moment):
     assert (parent.state.letter(job_id), parent.state.effects(job_id)) == (None, 1)
 
 
+@pytest.mark.parametrize("method", ["forkserver", "fork"])
+def test_child_may_not_write_after_a_failed_commit(parent, method):
+    assert "twice" in parent.get_refusal(parent.run("outlived", method, "failed commit"))
+
+
 def test_child_may_not_write_after_a_checkpoint(parent):
     assert "in a child process" in parent.get_refusal(parent.run("outlived", "forkserver", "checkpoint"))
 
