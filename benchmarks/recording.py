@@ -69,7 +69,10 @@ class Recording:
             click.echo(f"Discarding the earlier figures, because these differ: {', '.join(changed)}.", err=True)
             record = Record()
         record.conditions |= self.conditions
-        cells = {figure.cell: figure for figure in (*record.figures.get(self.name, ()), *self._figures)}
+        earlier = record.figures.get(self.name, [])
+        if {figure.cell for figure in earlier} <= {figure.cell for figure in self._figures}:
+            earlier = []  # a full run decides the order of the rows
+        cells = {figure.cell: figure for figure in (*earlier, *self._figures)}
         record.figures[self.name] = list(cells.values())
         write_record(record, self.page)
         click.echo(f"written to {os.path.relpath(self.page)}")
