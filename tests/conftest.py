@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import subprocess
 from collections.abc import Callable, Iterator
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
 from celery import Celery
+from celery.app.log import Logging
 from hypothesis import settings
 from kombu.transport import memory
 
@@ -366,3 +369,16 @@ def no_redelivery(monkeypatch: pytest.MonkeyPatch) -> None:
 def _empty_memory_broker() -> None:
     """Drop the messages that earlier modules left in kombu's in-memory broker, which all apps share."""
     memory.Channel.queues.clear()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _restore_logging() -> Iterator[None]:
+    """Undo the logging that Celery sets up when a command runs in this process, so that no later module inherits it."""
+    names = (None, "celery", "celery.task", "multiprocessing", "harness")
+    before = [(log, log.level, log.propagate, [*log.handlers]) for log in map(logging.getLogger, names)]
+    with mock.patch.object(Logging, "_setup", Logging._setup):
+        yield
+    logging.captureWarnings(False)
+    for log, level, propagate, handlers in before:
+        log.setLevel(level)
+        log.propagate, log.handlers = propagate, handlers
