@@ -70,7 +70,9 @@ def test_connection_keeps_its_name_and_loses_the_suffix(shop):
 
     with keep_working(shop):
         build_job(shop, job_id := uuid4().hex).apply_async()
-        [name] = until(lambda: list_names("wait_event = 'advisory'"), 60)
+        # PostgreSQL copies the names before it reads the wait events, so the first answer may have an older name.
+        until(lambda: list_names("wait_event = 'advisory'"), 60)
+        [name] = list_names("wait_event = 'advisory'")
         assert name.rpartition(" #")[0] == CONNECTION_NAME
     assert_callback_ran(shop, job_id)
     assert name not in list_names("true")
