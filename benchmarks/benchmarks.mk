@@ -3,7 +3,7 @@
 # Without ARGS, a benchmark updates its section of the results. The manual's chart is drawn from them.
 PUBLISH = $(or $(ARGS),--results benchmarks/RESULTS.md) && $(BIN)/python docs/make/pictures.py
 
-bench.all = $(RUN) benchmarks.all $(PUBLISH) ## Measure every published figure, and rewrite benchmarks/RESULTS.md (45 min) [ARGS="--skip peers"]
+bench.all = $(RUN) benchmarks.all $(PUBLISH) ## Measure every published figure, and rewrite benchmarks/RESULTS.md (1 h) [ARGS="--skip peers"]
 bench.console = $(RUN) benchmarks.console $(PUBLISH) ## Measure the console's pages with 20 users and large tables (4 min) [ARGS="--rows 1000000"]
 bench.counts = $(RUN) benchmarks.counts $(ARGS) ## Count the Python calls, statements and PostgreSQL instructions of a job (2 min)
 bench.distance = $(RUN) benchmarks.distance $(PUBLISH) ## Measure round trips and rates with PostgreSQL a millisecond away (6 min) [ARGS="--only async"]

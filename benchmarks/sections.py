@@ -116,4 +116,5 @@ PUBLISHED = {
     "limits": ["--broker=redis"],
     "console": [],
     "rehearsal": [],
+    "width": [],
 }
