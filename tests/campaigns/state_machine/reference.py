@@ -271,6 +271,7 @@ class Model:
             was_lost = at.lost
             at.sent, at.lost = at.sent.adopted(counted[2]), False
             if counted[1] > LIMITS.max_deliveries:
+                at.sent = at.sent._replace(redelivered=True)  # after an outage it is counted again, and never run
                 return self.decide_failure(at.sent, "crashed", final="crashed")
             if was_lost:
                 return self.tx(lambda: self.put_back(at.sent))
