@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import json
 import re
 import socket
 import threading
@@ -11,6 +12,7 @@ import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from http.client import HTTPConnection, HTTPException
+from itertools import groupby
 from queue import SimpleQueue
 from typing import ClassVar
 
@@ -194,13 +196,21 @@ class PubSub(Sender):
         self.environment = {"PUBSUB_EMULATOR_HOST": self.server.address}
 
     def send(self, bodies: Sequence[bytes]) -> None:
-        self.server.publish(bodies)
+        for key, run in groupby(bodies, _find_key):  # Pub/Sub orders only the messages that share an ordering key
+            self.server.publish([*run], key)
 
     def left(self) -> int:
         return self.server.left()
 
     def close(self) -> None:
         self.server.close()
+
+
+def _find_key(body: bytes) -> str:
+    try:
+        return json.loads(body).get("key", "")
+    except ValueError:  # an unreadable message
+        return ""
 
 
 KINDS: dict[str, type[Sender]] = {
