@@ -42,6 +42,7 @@ ON_PURPOSE_FOR_JOBS = ON_PURPOSE | {
     "test_Inspect::test_query_task": "a job is acknowledged when it is done",
     "test_Inspect::test_scheduled": "a job with an ETA waits in the inbox instead of a worker",
     "test_chord_header_id_duplicated_on_rabbitmq": "a job runs once, but the test expects its duplicate to run too",
+    "test_eager_chord_inside_task": "the chord's body fails, and a job fails if it ignores an applied job's failure",
     "test_replaced_task_nesting_level_0": "delay() waits for a confirm, after which the test resets the worker's flag",
     "test_mem_leak_retry_failures": "a job runs more code, for which tracemalloc's own tables grow; the heap does not",
 }
