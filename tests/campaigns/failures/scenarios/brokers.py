@@ -1,5 +1,7 @@
 """Group 7: the broker or its connection fails during a job."""
 
+from http import HTTPStatus
+from urllib.error import HTTPError
 from urllib.parse import quote
 
 from redis import Redis
@@ -12,20 +14,23 @@ _OWN = frozenset({"broker"})
 _SLOW = [Send("credit", {"pause": 3.0}), Send("credit", {"pause": 0.1}, 2)]
 
 
+def _close_if_open(rig: Rig, name: str) -> bool:
+    try:
+        rig.api("DELETE", f"connections/{quote(name, safe='')}")
+    except HTTPError as error:
+        if error.code != HTTPStatus.NOT_FOUND:  # RabbitMQ goes on listing a connection for a while after its end
+            raise
+        return False
+    return True
+
+
 def close_connections(rig: Rig) -> None:
     """Make the broker close all of this case's connections."""
     rig.wait_until_running()
     if rig.amqp:
-        names: list[str] = []
-
-        def listed() -> list[str]:
-            found = rig.api("GET", f"vhosts/{rig.vhost}/connections")
-            names[:] = [one["name"] for one in found]
-            return names
-
-        until(listed, 20, "the connections are listed")
-        for name in names:
-            rig.api("DELETE", f"connections/{quote(name, safe='')}")
+        listed = until(lambda: rig.api("GET", f"vhosts/{rig.vhost}/connections"), 20, "the connections are listed")
+        closed = [one["name"] for one in listed if _close_if_open(rig, one["name"])]
+        assert closed, "every listed connection had already ended"
     else:
         client = Redis.from_url(rig.url)
         database = rig.url.rpartition("/")[2]
