@@ -73,10 +73,6 @@ class Globals:
         """Return whether the callback may update a global, such as a counter, and so needs its latest value."""
         return _assigns(self._callback, found)
 
-    def find_assignments(self) -> set[str]:
-        """Return the attributes that the callback and its helpers may assign."""
-        return {name for each in self._callback for name in find_names(each.code).get("STORE_ATTR", ())}
-
     def is_changed_by_handler(self, found: Global) -> bool:
         """Return whether it was the handler that changed a global.
 

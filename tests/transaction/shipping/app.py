@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 import threading
+from contextlib import contextmanager
 from functools import cache
 
 from celery import Celery
@@ -140,6 +141,94 @@ async def switches_tenants(job: Job):
             await session.commit()
 
 
+class Receipt:
+    def __init__(self):
+        self.tenant = current.tenant
+
+
+class AsPublic:
+    def __enter__(self):
+        self.tenant = current.tenant
+        current.tenant = "public"
+
+    def __exit__(self, *_):
+        current.tenant = self.tenant
+
+
+def set_tenant(tenant):
+    current.tenant = tenant
+
+
+@contextmanager
+def as_public():
+    before = current.tenant
+    set_tenant("public")
+    yield
+    set_tenant(before)
+
+
+class Directory:
+    def find_tenant(self):
+        before = current.tenant
+        current.tenant = "public"
+        try:
+            return before
+        finally:
+            current.tenant = before
+
+    def find_or_default(self):
+        if getattr(current, "tenant", None) is None:
+            current.tenant = "public"
+        return current.tenant
+
+    def leave(self):
+        announce.delay(current.tenant)
+        current.tenant = "public"
+
+
+directory = Directory()
+
+
+def announce_in_class(_):
+    with AsPublic():
+        pass
+    announce.delay(current.tenant)
+
+
+def announce_in_generator(_):
+    with as_public():
+        pass
+    announce.delay(current.tenant)
+
+
+CALLBACKS = {
+    "another object's attribute": lambda _: announce.delay(Receipt().tenant),
+    "context manager": announce_in_class,
+    "generator": announce_in_generator,
+    "finally": lambda _: announce.delay(directory.find_tenant()),
+    "default": lambda _: announce.delay(directory.find_or_default()),
+}
+
+
+@harness.job(name="borrows_tenants", defer_commits=True)
+async def borrows_tenants(job: Job, how: str):
+    for current.tenant in "abc":
+        async with AsyncSession(engine) as session:
+            event.listen(session.sync_session, "after_commit", CALLBACKS[how])
+            await write(session, job)
+            await session.commit()
+
+
+@harness.job(name="clears_tenants", defer_commits=True)
+async def clears_tenants(job: Job):
+    for current.tenant in "abc":
+        async with AsyncSession(engine) as session:
+            event.listen(session.sync_session, "after_commit", lambda _: directory.leave())
+            await write(session, job)
+            await session.commit()
+        current.tenant = None
+
+
 class Meter:
     def flush(self):
         announce.delay(str(current.usage))
@@ -149,12 +238,18 @@ class Meter:
 meter = Meter()
 
 
+def flush_usage(_):
+    announce.delay(str(current.usage))
+    current.usage = 0
+
+
 @harness.job(name="flushes_usage", defer_commits=True)
-async def flushes_usage(job: Job):
+async def flushes_usage(job: Job, is_direct: bool):
+    callback = flush_usage if is_direct else lambda _: meter.flush()
     current.usage = 0
     for _ in range(3):
         async with AsyncSession(engine) as session:
-            event.listen(session.sync_session, "after_commit", lambda _: meter.flush())
+            event.listen(session.sync_session, "after_commit", callback)
             await write(session, job)
             current.usage += 10
             await session.commit()

@@ -118,10 +118,31 @@ def test_callbacks_see_the_thread_local_of_their_own_commit(sender, state):
     assert sorted(read_notes(state)) == ["a", "b", "c"]
 
 
-def test_thread_local_that_a_callback_resets_is_kept(sender, state):
-    sender.send_task("flushes_usage")
+@pytest.mark.parametrize("how", ["another object's attribute", "context manager", "generator", "finally", "default"])
+def test_thread_local_is_restored_although_a_helper_assigns_its_name(sender, state, how):
+    sender.send_task("borrows_tenants", [how])
     until(lambda: len(read_notes(state)) == 3)
-    assert sum(map(int, read_notes(state))) == 30
+    assert (sorted(read_notes(state)), state.letters()) == (["a", "b", "c"], [])
+
+
+def test_helper_may_replace_a_thread_local_that_the_job_clears(sender, state):
+    sender.send_task("clears_tenants")
+    until(lambda: len(read_notes(state)) == 3)
+    assert (sorted(read_notes(state)), state.letters()) == (["a", "b", "c"], [])
+
+
+def test_thread_local_that_a_callback_resets_is_kept(sender, state):
+    sender.send_task("flushes_usage", [True])
+    until(lambda: len(read_notes(state)) == 3)
+    assert (sum(map(int, read_notes(state))), state.letters()) == (30, [])
+
+
+def test_thread_local_that_an_indirect_helper_resets_leaves_a_dead_letter(sender, state):
+    sender.send_task("flushes_usage", [False])
+    until(lambda: len(read_notes(state)) == 3)
+    [letter] = state.letters()
+    assert "the thread-local attribute 'usage'" in letter.error_message
+    assert "Pass the value to the callback as an argument" in letter.error_message
 
 
 test_fence = specification.test_duplicates_write_once
