@@ -9,18 +9,18 @@ State that the callback itself updates is left alone, since starting from an ear
 update. So is the private state of a library's objects, such as a pool or a socket.
 """
 
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, islice, repeat
 from operator import is_
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from harness.core.errors import UsageError
 from harness.transaction.guesses.global_state import Globals
 from harness.transaction.guesses.references import (
     ANY_KEY,
@@ -452,8 +452,9 @@ class Snapshot:
         with _restore(changes), _keep_saves_current(changes if self._has_models else []):
             result = self._context.run(self.callback, *args)
             for change in changes:
-                if any(change.place is place for place, _ in self._thread_locals):
-                    _check_thread_local(change)
+                is_thread_local = any(change.place is place for place, _ in self._thread_locals)
+                if is_thread_local and _read(change.place, change.key) is not change.old:
+                    _warn_of_replaced_thread_local(change.key)
             return result
 
 
@@ -493,17 +494,13 @@ def _add_model_state(value: Any) -> list[Any]:
     return [value, attributes["_state"], attributes["_state"].fields_cache]
 
 
-def _check_thread_local(change: _Change) -> None:
-    """Raise UsageError if a callback has replaced a restored value, and so dropped what the handler made of it."""
-    left = _read(change.place, change.key)
-    was_cleared = change.new is None or change.new is _MISSING  # by the handler, whatever the callback had left
-    if was_cleared or _equal(left, change.old):
-        _write(change.place, change.key, change.new)
-    elif not _equal(left, change.new):
-        raise UsageError(
-            f"It ran to its end, but replaced the thread-local attribute {change.key!r}, so the job's later changes to "
-            "that attribute are lost. Pass the value to the callback as an argument instead"
-        )
+@lru_cache
+def _warn_of_replaced_thread_local(name: str) -> None:
+    logging.getLogger("harness").warning(
+        "An after-commit callback saw the thread-local attribute %r as it was at its own commit, and replaced it. The "
+        "job's later changes to that attribute are lost. Pass the value to the callback as an argument instead.",
+        name,
+    )
 
 
 def _is_closeable(value: object) -> bool:

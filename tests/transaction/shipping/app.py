@@ -128,7 +128,7 @@ async def holds_connection(job: Job):
 
 
 @harness.job(name="announce")
-async def announce(session: AsyncSession, job: Job, tenant: str):
+async def announce(session: AsyncSession, job: Job, tenant: str | None):
     await write(session, job, tenant)
 
 
@@ -181,9 +181,15 @@ class Directory:
             current.tenant = "public"
         return current.tenant
 
-    def leave(self):
+    def visit(self, tenant):
+        current.tenant = tenant
         announce.delay(current.tenant)
-        current.tenant = "public"
+        current.tenant = None
+
+    def drain(self):
+        pending, current.pending = current.pending, []
+        for tenant in pending:
+            announce.delay(tenant)
 
 
 directory = Directory()
@@ -219,14 +225,25 @@ async def borrows_tenants(job: Job, how: str):
             await session.commit()
 
 
-@harness.job(name="clears_tenants", defer_commits=True)
-async def clears_tenants(job: Job):
+@harness.job(name="drains_buffer", defer_commits=True)
+async def drains_buffer(job: Job):
+    current.pending = []
+    for tenant in "abc":
+        async with AsyncSession(engine) as session:
+            event.listen(session.sync_session, "after_commit", lambda _: directory.drain())
+            await write(session, job)
+            current.pending.append(tenant)
+            await session.commit()
+    del current.pending
+
+
+@harness.job(name="passes_tenants", defer_commits=True)
+async def passes_tenants(job: Job):
     for current.tenant in "abc":
         async with AsyncSession(engine) as session:
-            event.listen(session.sync_session, "after_commit", lambda _: directory.leave())
+            event.listen(session.sync_session, "after_commit", lambda _, name=current.tenant: directory.visit(name))
             await write(session, job)
             await session.commit()
-        current.tenant = None
 
 
 class Meter:

@@ -125,9 +125,12 @@ def test_thread_local_is_restored_although_a_helper_assigns_its_name(sender, sta
     assert (sorted(read_notes(state)), state.letters()) == (["a", "b", "c"], [])
 
 
-def test_helper_may_replace_a_thread_local_that_the_job_clears(sender, state):
-    sender.send_task("clears_tenants")
-    until(lambda: len(read_notes(state)) == 3)
+@pytest.mark.parametrize("task", ["drains_buffer", "passes_tenants"])
+def test_helper_may_replace_a_thread_local(worker, sender, state, task):
+    job_id = sender.send_task(task).id
+    until(lambda: f"completed job_id={job_id}" in worker.text())
+    last_id = sender.send_task("announce", [None]).id  # the one process runs it after whatever the job has sent
+    until(lambda: state.settled(last_id) and len(read_notes(state)) >= 3)
     assert (sorted(read_notes(state)), state.letters()) == (["a", "b", "c"], [])
 
 
@@ -137,12 +140,11 @@ def test_thread_local_that_a_callback_resets_is_kept(sender, state):
     assert (sum(map(int, read_notes(state))), state.letters()) == (30, [])
 
 
-def test_thread_local_that_an_indirect_helper_resets_leaves_a_dead_letter(sender, state):
+def test_thread_local_that_an_indirect_helper_resets_is_reported(worker, sender, state):
     sender.send_task("flushes_usage", [False])
     until(lambda: len(read_notes(state)) == 3)
-    [letter] = state.letters()
-    assert "the thread-local attribute 'usage'" in letter.error_message
-    assert "Pass the value to the callback as an argument" in letter.error_message
+    until(lambda: "the thread-local attribute 'usage'" in worker.text())
+    assert state.letters() == []
 
 
 test_fence = specification.test_duplicates_write_once
