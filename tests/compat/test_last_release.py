@@ -15,12 +15,7 @@ from tests.compat.migration.releases import LAST, NoRelease, released
 from tests.rigs.workers import ROOT
 
 #: A test of the last release that a deliberate break fails -> words of that break's entry in the changelog.
-BREAKS = {
-    "tests/project/docs/test_tutorial.py::test_jobs_in_five_minutes_works_step_by_step": "The CLI prints durations as",
-}
-#: The release's demos import an internal module, which has since moved.
-DEMOS = ("examples/demo.py", "examples/demo_webhooks.py")
-MOVED = ("harness.ops.letters.replay", "harness.maintenance.replay")
+BREAKS: dict[str, str] = {}
 #: What is taken from the release. Everything else is today's.
 FROM_RELEASE = ("docs", "README.md", "examples", "tests/project/docs", "tests/project/examples")
 CURRENT = ("harness", "alembic", "tests", "pytest_job_harness.py", "pyproject.toml")
@@ -51,8 +46,6 @@ def tree(tmp_path_factory):
         replace_with(ROOT / name, mixed / name)
     for name in FROM_RELEASE:
         replace_with(original / name, mixed / name)
-    for name in DEMOS:
-        (mixed / name).write_text((mixed / name).read_text().replace(*MOVED))
     return mixed
 
 
