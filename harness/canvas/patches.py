@@ -25,15 +25,12 @@ from harness.brokers.postgresql import is_postgresql
 from harness.canvas.later_steps import GeneratedId, copy_canvas, has_later_steps_to_name, name_later_steps
 from harness.core.forks import PerProcess
 from harness.core.ids import ordered_id
-from harness.core.job_ids import normalize_id, normalize_task_id, reject_enqueue_options
+from harness.core.job_ids import normalize_id, normalize_task_id
 lazy from harness.arguments.hints import read_signature  # it loads pydantic, as only a job's producer does
 lazy from harness.brokers.group_batch import batch, may_batch  # only for this transport
 lazy from harness.canvas.chord_marks import with_marks_from_plain_task  # only a worker needs it
 
 Method = Callable[..., Any]
-
-#: The number of positional arguments of `send_task` between the name and `task_id`.
-_ARGUMENTS_BEFORE_ID = 4
 
 _apps: WeakSet[Celery] = WeakSet()
 _lock = PerProcess(threading.Lock)
@@ -48,6 +45,11 @@ def install(app: Celery) -> None:
     with _lock.get():
         _patch_celery()
         _apps.add(_unwrap(app))
+
+
+def is_installed(app: Celery) -> bool:
+    """Return whether the patches are enabled for `app`."""
+    return app in _apps
 
 
 @functools.cache
@@ -169,24 +171,6 @@ def _freeze(freeze: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any
         signature.options.setdefault("task_id", given if normalize_id(given) else GeneratedId(ordered_id()))
         normalize_task_id(signature.options)
     return freeze(signature, *args, **kwargs)
-
-
-@functools.cache
-def order_sent_ids() -> None:
-    """Have `send_task` check a job's options, and convert its ID or give it a time-ordered one. Idempotent."""
-    original = Celery.send_task
-
-    @functools.wraps(original)
-    def send_task(self: Celery, name: str, *args: Any, **options: Any) -> Any:
-        if self not in _apps or not _is_job(self, name):
-            return original(self, name, *args, **options)
-        reject_enqueue_options(name, options)
-        if len(args) <= _ARGUMENTS_BEFORE_ID:
-            normalize_task_id(options)
-            options["task_id"] = options.get("task_id") or ordered_id()
-        return original(self, name, *args, **options)
-
-    Celery.send_task = send_task
 
 
 def _is_job(app: Any, name: str) -> bool:

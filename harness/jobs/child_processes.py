@@ -14,7 +14,8 @@ from typing import Any
 lazy from multiprocessing import forkserver
 
 from harness.core.run_once import run_once
-from harness.jobs.send.outside_sends import PARENT_MAY_SEND, may_send_at_once, watch_sends
+from harness.jobs.send.outside_sends import PARENT_MAY_SEND, may_send_at_once
+from harness.jobs.send.send_task import wrap_send_task
 from harness.transaction.misuse.parent import ParentJob
 from harness.transaction.misuse.threads import find_thread_context
 from harness.transaction.transaction import CURRENT, HANDLER
@@ -39,7 +40,7 @@ class _Call:
     may_send: bool = False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        watch_sends()
+        wrap_send_task()
         watch_processes()
         with CURRENT.set(self.job and self.job.find_transaction()), PARENT_MAY_SEND.set(self.may_send):
             return self.function(*args, **kwargs)

@@ -25,7 +25,7 @@ class Inspection(NamedTuple):
 PATCHES = (
     Patch(
         ["canvas/patches.py"],
-        "Methods of Celery's canvas classes, `canvas.uuid` and `Celery.send_task`",
+        "Methods of Celery's canvas classes, and `canvas.uuid`",
         "The process; acts for apps with a harness",
     ),
     Patch(
@@ -44,6 +44,11 @@ PATCHES = (
     ),
     Patch(
         ["core/loggers.py"], "The class of the harness's loggers, to ignore `disable_existing_loggers`", "Those loggers"
+    ),
+    Patch(
+        ["core/tracers.py"],
+        "ddtrace's list of trace processors, which gains a filter",
+        "The process; drops the traces of the harness's background work",
     ),
     Patch(
         ["worker/early_acks.py"],
@@ -136,15 +141,19 @@ PATCHES = (
     ),
     Patch(
         ["transaction/misuse/threads.py"],
-        "`Thread.start` and `ThreadPoolExecutor.submit`",
-        "The process; only observes",
+        "`Thread.start` and `ThreadPoolExecutor.submit`, to find the job for which a thread works",
+        "A process that runs jobs. Refusing a thread's writes and sends depends on it",
     ),
     Patch(
         ["jobs/child_processes.py"],
         "`Process.start`, `ProcessPoolExecutor.submit` and the methods of `multiprocessing.Pool`",
         "The process; acts inside a job, and keeps a forked pool's other calls out of it",
     ),
-    Patch(["jobs/send/outside_sends.py"], "`Celery.send_task`", "The process; acts inside a job"),
+    Patch(
+        ["jobs/send/send_task.py"],
+        "`Celery.send_task`",
+        "The process, once it defines a job; acts inside a job, and on a job that is sent",
+    ),
     Patch(["features/once/open_fences.py"], "`on_retry` and `on_failure`", "A plain task that calls `once()`"),
     Patch(["db/dbapi/drivers.py"], "`commit` of the job's driver connection, or the class of asyncpg's", "One job"),
     Patch(

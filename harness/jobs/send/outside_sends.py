@@ -2,16 +2,13 @@
 
 from collections.abc import Mapping
 from contextvars import Context, ContextVar, copy_context
-from functools import wraps
 from typing import Any
 
 import kombu
 from celery import Celery
 
 from harness.canvas.later_steps import GeneratedId
-from harness.core.run_once import run_once
 from harness.jobs.invocation import CURRENT_INVOCATION
-from harness.jobs.send.send_checks import reject_own_id
 from harness.jobs.send.sending import is_redirected, sends_on_commit
 from harness.runtime import is_job
 from harness.transaction.misuse.threads import find_thread_context
@@ -27,20 +24,6 @@ _PROBLEM = (
     "sent {} {}, outside the job's transaction, so a retry would send it again. {}, give a job an ID of its own with "
     "task_id=, or send it inside `with harness.send_immediately():`."
 )
-
-
-@run_once
-def watch_sends() -> None:
-    """Check the sends of every app, because another one need not have a harness. They do nothing outside a job."""
-    send_task: Any = Celery.send_task
-
-    @wraps(send_task)
-    def send_checked(app: Celery, /, name: str, *args: Any, **options: Any) -> Any:
-        reject_own_id(app._tasks.get(name), options.get("task_id"))
-        check_outside_send(app, name, options)
-        return send_task(app, name, *args, **options)
-
-    Celery.send_task = send_checked
 
 
 def check_outside_send(app: Celery, name: str, options: Mapping[str, Any]) -> None:
