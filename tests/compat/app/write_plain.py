@@ -9,6 +9,7 @@ from pathlib import Path
 import write_data  # first, because it hides the host name from Celery
 
 # isort: split
+import commands
 import plain_shop
 from sqlalchemy import text
 
@@ -39,7 +40,7 @@ if __name__ == "__main__":
     harness.migrate()
     write_data.redis.Redis.from_url(write_data.BROKER).flushdb()
     run_and_kill_worker()
-    write_data.commands.run(harness, "dead-letters replay {replayed}")
+    commands.run(harness, "dead-letters replay {replayed}")
     with harness.database.begin() as session, harness.sending(session):
         tasks["plain.step"].apply_async(task_id="outbox", link=tasks["plain.step"].si().set(task_id="linked"))
         harness.app.send_task("plain.step", task_id="by-name")
