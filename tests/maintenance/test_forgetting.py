@@ -9,6 +9,7 @@ from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.schema import migrations
 from harness.store.fence import FenceState
+from tests.compat.migration.releases import writable_by_current_code
 from tests.rigs.dead_letters import SERVICE, Place
 from tests.rigs.forked import celery
 from tests.rigs.specification import broker_url, sender, worker
@@ -78,8 +79,9 @@ def test_every_ending_is_forgotten_except_an_open_dead_letter(worker, sender, st
 def test_migration_closes_dropped_fences_and_leaves_those_of_open_dead_letters(empty_database):
     migrations.upgrade(empty_database, revision="0052")
     place = Place(empty_database)
-    place.fence("dropped", FenceState.DEAD)
-    place.dead("open")
+    with writable_by_current_code(empty_database):
+        place.fence("dropped", FenceState.DEAD)
+        place.dead("open")
     place.run("UPDATE core.processed_jobs SET processed_at = now() - interval '8 days'")
     migrations.upgrade(empty_database)
     with closing(Harness(Celery(SERVICE, broker="memory://", set_as_current=False), database_url=place.url)) as harness:

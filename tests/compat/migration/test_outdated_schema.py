@@ -10,6 +10,7 @@ from harness.core.errors import TablesUnusable
 from harness.ops.console.app import create_app
 from harness.schema import revisions
 from harness.schema.migrations import downgrade, upgrade
+from tests.compat.migration.releases import RELEASED
 from tests.features.sources import webhooks
 from tests.ops.cli.conftest import Shell
 from tests.rigs.servers import run_sql
@@ -30,11 +31,11 @@ def shell(database):
         yield shell
 
 
-def test_oldest_revision_adds_the_function_that_identifies_it(database):
-    known, query = revisions.revisions(), f"SELECT to_regproc('core.{revisions.OLDEST_FUNCTION}') IS NOT NULL"
+def test_function_tells_the_oldest_revision_from_earlier_releases(database):
+    query = f"SELECT to_regproc('core.{revisions.OLDEST_FUNCTION}') IS NOT NULL"
     downgrade(database, revision=revisions.OLDEST)
     assert run_sql(database, query) == [(True,)]
-    downgrade(database, revision=known[known.index(revisions.OLDEST) - 1])
+    downgrade(database, revision=max(each.revision for each in RELEASED.values() if each.revision < revisions.OLDEST))
     assert run_sql(database, query) == [(False,)]
 
 

@@ -7,6 +7,7 @@ import pytest
 from sqlalchemy import make_url
 
 from harness.schema import migrations
+from tests.compat.migration.releases import writable_by_current_code
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, Place
 from tests.rigs.servers import run_sql
@@ -27,7 +28,8 @@ def upgraded(empty_database):
     """A database with an open dead letter, and one from before and after the upgrade that were discarded long ago."""
     migrations.upgrade(empty_database, revision="0052")
     place = Place(empty_database)
-    letters = [add_dead_letter(place, "earlier")]
+    with writable_by_current_code(empty_database):
+        letters = [add_dead_letter(place, "earlier")]
     migrations.upgrade(empty_database)
     letters.append(add_dead_letter(place, "later"))
     add_dead_letter(place, "open")
