@@ -14,7 +14,6 @@ bench.history = $(RUN) benchmarks.history $(PUBLISH) ## Measure the run history'
 bench.kills = $(RUN) benchmarks.kills $(PUBLISH) ## Count the tasks that run twice when a worker is killed, on every pool (4 min) [ARGS="--pool gevent"]
 bench.limits = $(RUN) benchmarks.limits $(PUBLISH) ## Measure what limits cost, and how fully a backlog uses them
 bench.no-broker = $(RUN) benchmarks.no_broker $(PUBLISH) ## Measure harness:// beside Redis and other queues in PostgreSQL (4 min)
-bench.observation = $(RUN) benchmarks.observation $(PUBLISH) ## Measure the CPU time that observation adds to a tracked task
 bench.transport-counts = $(RUN) benchmarks.transport_counts $(ARGS) ## Count the statements, plans and buffers of each step on harness://
 bench.peers = $(RUN) benchmarks.peers $(PUBLISH) ## Compare with other job queues and a hand-written fence (9 min per broker)
 bench.rehearsal = $(RUN) benchmarks.rehearsal $(PUBLISH) ## Measure how long the rehearsal of a job with ten faults takes (1 min)

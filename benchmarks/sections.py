@@ -83,11 +83,6 @@ SECTIONS = {
         "Rehearsing a job",
         "The job has two statements, on SQLAlchemy and Redis. The worker has the defaults of `harness_worker`.",
     ),
-    "observation": Section(
-        "benchmarks.observation",
-        "Observation",
-        "Workers observe tracked tasks for `harness adopt`. These tasks never wait, which is the worst case.",
-    ),
     "width": Section(
         "benchmarks.width",
         "Features and interfaces",

@@ -42,7 +42,7 @@ TABLES = {
     "kept for a week.",
     "queue_counts": "The counts of `task_counts` per queue, with its depth.",
     "tracked_runs": "Running tracked tasks whose messages are acknowledged. A row is deleted when its task ends.",
-    "task_profiles": "The observed behaviour of each tracked task, for `harness adopt`.",
+    "task_profiles": "Unused. Workers of the previous release still write to it.",
     "run_batches": "The finished runs that `harness_history` records, a batch in each row.",
     "task_durations": "The longest success of each job and tracked task, by which a hung run is recognised.",
     "schedule_entries": "The active entries of the beat schedule that run a job or a tracked task.",

@@ -15,7 +15,12 @@ from tests.compat.migration.releases import LAST, NoRelease, released
 from tests.rigs.workers import ROOT
 
 #: A test of the last release that a deliberate break fails -> words of that break's entry in the changelog.
-BREAKS: dict[str, str] = {}
+BREAKS: dict[str, str] = {
+    f"tests/project/docs/test_snippets.py::test_command_line_parses[docs/howto/from-plain-celery.md-{line}]": (
+        "`harness adopt` and `track_observe` are gone"
+    )
+    for line in ("celery -A shop harness adopt", "celery -A shop harness adopt shop.credit_points")
+}
 #: What is taken from the release. Everything else is today's.
 FROM_RELEASE = ("docs", "README.md", "examples", "tests/project/docs", "tests/project/examples")
 CURRENT = ("harness", "alembic", "tests", "pytest_job_harness.py", "pyproject.toml")

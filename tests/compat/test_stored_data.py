@@ -60,7 +60,6 @@ migrate --check
 CHANGING = """
 check
 health
-adopt
 runs
 inbox received
 inbox postpone --for 1h -- {waiting_job}

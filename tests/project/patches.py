@@ -157,11 +157,6 @@ PATCHES = (
     Patch(["features/once/open_fences.py"], "`on_retry` and `on_failure`", "A plain task that calls `once()`"),
     Patch(["db/dbapi/drivers.py"], "`commit` of the job's driver connection, or the class of asyncpg's", "One job"),
     Patch(
-        ["ops/adoption/effects.py"],
-        "Django's `commit`, `rollback` and `on_commit`; Python's functions for files, sockets, threads and processes",
-        "The process, during a sampled run of a tracked task; only observes",
-    ),
-    Patch(
         ["features/tracking/request.py"],
         "A tracked task's tracer, to report errors that escape it",
         "Pools other than prefork",
@@ -170,7 +165,7 @@ PATCHES = (
     Patch(
         ["features/tracking/logged.py"],
         "`Logger.isEnabledFor`, to notice logged exceptions",
-        "A worker's task processes, with `track_observe` or `track_swallowed`; only observes",
+        "A worker's task processes, with `track_swallowed`; only observes",
     ),
     Patch(
         ["features/tracking/swallowed.py"],
@@ -210,9 +205,7 @@ INSPECTIONS = (
         "A base class's `__call__`, for whether it only returns an async job's result, and the closure of Celery's "
         "wrapper, for `pydantic_dump_kwargs`",
     ),
-    Inspection(
-        ["features/tracking/stack.py"], "The call stack, to tell a tracked task's body from its hooks and libraries"
-    ),
+    Inspection(["features/tracking/stack.py"], "The call stack, to tell a tracked task's body from its hooks"),
     Inspection(
         ["worker/reporting/stacks.py", "worker/stopping/suspension.py"],
         "The tracer's frames and the pool's private tables, to find a running task",

@@ -21,13 +21,13 @@ class ErrorLog:
 
     Args:
         report: Called with the first such exception.
-        start: The frame of Celery's tracer, or one that calls it.
+        start: The frame that calls Celery's tracer.
     """
 
-    def __init__(self, report: Callable[[BaseException], None], start: FrameType | None) -> None:
+    def __init__(self, report: Callable[[BaseException], None], start: FrameType) -> None:
         _watch_loggers()
         self._report = report
-        self._start = start
+        self._start: FrameType | None = start
         self._outer = sys.exception()  # the worker may have started the task while it handled an error of its own
         _LOGS.set((*_LOGS.get(), self))
 

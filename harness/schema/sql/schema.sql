@@ -2075,7 +2075,7 @@ CREATE TABLE core.task_durations (
     runs bigint  -- The number of successes, up to a few. NULL if it has had more, or if they were not counted.
 );
 
--- The observed behaviour of each tracked task, for `harness adopt`.
+-- Unused. Workers of the previous release still write to it.
 CREATE TABLE core.task_profiles (
     service text NOT NULL,  -- The owning service.
     task text NOT NULL,  -- The task name.

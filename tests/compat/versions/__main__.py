@@ -61,7 +61,6 @@ LONG = (
     "tests/jobs/test_option_objects.py",
     "tests/jobs/test_wrappers.py",
     "tests/features/tracking",
-    "tests/ops/adoption",
     "tests/brokers/test_redis_heartbeats.py",
     *(f"tests/canvas/test_{name}.py" for name in ("canvas", "map", "outages")),
     "tests/features/bundles/test_bundles.py",

@@ -163,7 +163,7 @@ def test_every_command_is_known_to_change_the_database_or_not():
                 yield name
 
     assert set(list_unaffected(commands, click.Context(commands, info_name="harness"))) == {
-        *("adopt", "attachment", "causes", "check", "explain", "export", "health", "job", "list", "pause", "received"),
+        *("attachment", "causes", "check", "explain", "export", "health", "job", "list", "pause", "received"),
         *("runs", "schedule", "show", "status", "test", "trends", "verify"),
         *("dev", "metrics", "receive", "relay", "watch"),
     }

@@ -126,7 +126,7 @@ def swallow(how):
 def is_patched(function):
     code = getattr(function, "__code__", None)
     origin = code.co_filename.replace("/", ".") if code else type(function).__module__
-    return "features.tracking" in origin or "ops.adoption" in origin
+    return "features.tracking" in origin
 
 
 def is_first_time(task, step):

@@ -18,16 +18,6 @@ from tests.features.tracking.shop import Shop
 from tests.rigs.silent_proxy import SilentProxy
 from tests.rigs.workers import until
 
-SLOW_PROFILES = """
-CREATE TABLE may_save ();
-CREATE FUNCTION wait_to_save() RETURNS trigger LANGUAGE plpgsql AS $$
-BEGIN
-    WHILE NOT EXISTS (SELECT FROM may_save) LOOP PERFORM pg_sleep(0.05); END LOOP;
-    RETURN NULL;
-END $$;
-CREATE TRIGGER slow BEFORE INSERT ON core.task_profiles EXECUTE FUNCTION wait_to_save();
-"""
-
 
 @pytest.fixture
 def proxy(database):
@@ -141,21 +131,6 @@ def test_gevent_task_starts_without_its_row_if_postgresql_is_slow(redis_url, dat
         assert (shop.running(), list_unacknowledged(shop)) == (set(), set())
         may_pass.set()
         until(lambda: shop.running() == {"long"})
-
-
-@pytest.mark.slow
-def test_gevent_task_does_not_wait_for_a_slow_save_of_the_profiles(redis_url, database, tmp_path):
-    with Shop(redis_url, database, tmp_path) as shop:
-        shop.state.sql(SLOW_PROFILES)
-        shop.environment["WRITE_TIMEOUT"] = "120"
-        shop.start("gevent", harness_run_lease=300)
-        shop.send("observed")
-        saving = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
-        until(lambda: shop.state.sql(saving), 60)
-        try:
-            until(shop.send("next").successful, 40)
-        finally:
-            shop.state.sql("INSERT INTO may_save DEFAULT VALUES")
 
 
 @pytest.mark.slow

@@ -89,7 +89,7 @@ def test_replay_needs_confirmation_sends_no_callbacks_and_keeps_the_result(shop)
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_patches_wait_until_their_feature_needs_them(shop, pool):
-    shop.start(pool, concurrency=1, harness_track_observe=False)
+    shop.start(pool, concurrency=1)
     until(shop.send("plain", "patches").successful, 60)
     assert ["patches", "False", "False", "False"] in shop.events()["plain"]
 

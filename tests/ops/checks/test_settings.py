@@ -100,6 +100,14 @@ def test_unrelated_setting_outside_the_namespace_is_ignored() -> None:
     assert app("CELERY", CELERY_HARNESS_DATABASE_URL=URL, HARNESS_SDK_KEY="x").settings.relay == "worker"
 
 
+def test_track_observe_is_an_unknown_setting() -> None:
+    with pytest.raises(ConfigError, match="Unknown settings: harness_track_observe"):
+        _ = app(harness_track_observe=False).settings
+    made = Harness(Celery("shop", broker="memory://", set_as_current=False), database_url=URL, track_observe=False)
+    with pytest.raises(ConfigError, match=r"Unknown settings: Harness\(…, track_observe=…\)"):
+        _ = made.settings
+
+
 def test_misspelt_keyword_is_rejected() -> None:
     made = Harness(Celery("shop", broker="memory://", set_as_current=False), database_url=URL, lesae=5)
     with pytest.raises(ConfigError, match=r"Harness\(…, lesae=…\) \(did you mean harness_lease\?\)"):

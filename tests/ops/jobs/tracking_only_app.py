@@ -16,7 +16,7 @@ from harness.transaction.misuse import bypass
 app = Celery("billing", broker=os.environ["BROKER_URL"])
 app.conf.update(task_default_queue="jobs", **json.loads(os.environ["TEST_SETTINGS"]))
 engine = create_engine(make_url(os.environ["APP_DATABASE_URL"]).set(drivername="postgresql+psycopg2"))
-harness = Harness(app, sessions=sessionmaker(engine), track=["*"], track_observe=False)
+harness = Harness(app, sessions=sessionmaker(engine), track=["*"])
 
 
 def define_job():

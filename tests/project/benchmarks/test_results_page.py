@@ -81,7 +81,7 @@ def test_section_has_a_method_and_a_make_target(name):
 
 def test_partial_run_keeps_other_figures(page):
     publish(page, "kills", {"solo": "1", "gevent": "2"}, PostgreSQL="18")
-    publish(page, "observation", {"compute": "3"})
+    publish(page, "rehearsal", {"compute": "3"})
     text = publish(page, "kills", {"solo": "4"}, PostgreSQL="18")
     assert "| solo | 4 |\n| gevent | 2 |" in text
     assert "| compute | 3 |" in text
@@ -226,12 +226,6 @@ def test_history_publishes_storage_and_throughput(bench):
     )
     assert "| disk per run, bytes | 150 |" in text
     assert "| Short tracked tasks | 0.90 [0.90, 0.90] |" in text
-
-
-def test_observation_publishes_each_workload(bench):
-    pool = Mock(map=returning([[(0.010, 0.010)] * 4, [(0.012, 0.011)] * 4]))
-    text = bench("observation", get_context=returning(Mock(Pool=returning(nullcontext(pool)))))
-    assert "| Commit rows | 10.00 | 1.20 | 1.10 |" in text
 
 
 def test_best_baseline_is_never_slower_than_the_default() -> None:

@@ -16,7 +16,7 @@ FOR_AN_ITEM = """
     hold_limit hold_task is_replay join_line late_result late_return line_up lock lock_busy merge_unique pace paused
     probe progress read_dead_letter read_leases read_merged read_waiting reap_run receive receive_known record_run
     redelivery refund_limits register_unique rejection release release_leases rename rerun reserve_limits
-    resolve_acknowledgement screen_unique second_connection send settle supersede surface take_over task_profiles
+    resolve_acknowledgement screen_unique second_connection send settle supersede surface take_over
     callbacks_done callbacks_skipped read_fence read_late_result settle_result
     forget_batch hashed_fence head_start undo_start unique_turn unsent_step verdict yield_fence
 """

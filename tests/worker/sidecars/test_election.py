@@ -70,8 +70,8 @@ def test_idle_worker_makes_fewer_than_two_round_trips_a_second(servers, redis_ur
         other = fleet.start("other", harness_elected=1, harness_metrics_port=0)
         fleet.client.send_task("plain", task_id="tracked")
         until(lambda: fleet.state.letter("tracked") and WorkerPort(other).get("/ready")[0] == 200, 90)
-        # The worker is idle only once it has also stored the task's profile and counts, which follow the dead letter.
-        until(lambda: fleet.state.sql("SELECT FROM core.task_profiles JOIN core.task_counts USING (service, task)"), 90)
+        # The worker is idle only once it has also stored the task's counts, which follow the dead letter.
+        until(lambda: fleet.state.sql("SELECT FROM core.task_counts WHERE task = 'plain'"), 90)
         began, before = time.monotonic(), len(round_trips())
         # Thirty polls cover the longest period of any other query. A busy machine only lowers the rate.
         until(lambda: sum("json_agg" in each for each in round_trips()[before:]) >= 30, 180)

@@ -172,13 +172,11 @@ def test_backlog_runs_in_bundles_that_count_towards_recycling(start, sender, sta
 
 
 @slow
-def test_tracked_task_is_observed_and_its_swallowed_error_recorded(start, sender, state):
-    worker = start("sessions")
+def test_swallowed_error_of_a_tracked_task_is_recorded(start, sender, state):
+    start("sessions")
     sender.send_task("swallows", task_id="payment")
     letter = until(lambda: state.letter("payment"), 90)
     assert "the bank is down" in letter.failures[-1]["message"]
-    worker.stop()
-    assert state.sql("SELECT FROM core.task_profiles WHERE task = 'swallows'")
 
 
 @slow

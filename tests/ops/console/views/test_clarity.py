@@ -10,7 +10,6 @@ from harness.ops.access.identity import Permission
 from harness.ops.letters.causes import count_causes
 from harness.worker.reporting.queues import QueueStats
 from tests.features.history.sample import record, run
-from tests.ops.cli.conftest import Shell
 from tests.ops.console.scenes import PAGES, Scene, hold, read_page, report
 
 VIEW, PAYLOAD = Permission.view, Permission.view_payload
@@ -109,21 +108,6 @@ def test_empty_search_says_the_one_thing_that_applies(console, words, expected):
     for path in ("/jobs?id=", "/runs?q="):
         page = read_page(console.client(*Permission), path + words)
         assert (expected in page, "0.5.0" in page) == (True, False)
-
-
-def test_completed_task_that_catches_its_errors_says_so_everywhere(console, start, place):
-    record(place.database, [run("j", task="mail")])
-    client = console.client(*Permission)
-    assert "track_swallowed" not in read_page(client, "/jobs?id=j")
-    profile = """'billing', 'mail', '{"logged_errors": 1}'"""
-    place.run(f"INSERT INTO core.task_profiles (service, task, profile) VALUES ({profile})")
-    shell = Shell(place.url, track=["*"], history="ids")
-    printed = shell("job", "j").stdout
-    shell.close()
-    for text in (read_page(client, "/jobs?id=j"), client.get("/api/v1/jobs/j").json()[0]["notes"][0], printed):
-        assert re.search("seen to catch its errors.*track_swallowed", text)
-    recording = start(track=["*"], history="ids", track_swallowed=["mail"])
-    assert "track_swallowed" not in read_page(recording.client(*Permission), "/jobs?id=j")
 
 
 def test_overview_puts_a_stopped_worker_first_with_its_queue(console, place, monkeypatch):

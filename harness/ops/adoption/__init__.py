@@ -1,1 +1,0 @@
-"""`harness adopt`: observe tracked tasks, and report what they did and what to do next."""
