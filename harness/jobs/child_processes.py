@@ -40,7 +40,6 @@ class _Call:
     may_send: bool = False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        wrap_send_task()
         watch_processes()
         with CURRENT.set(self.job and self.job.find_transaction()), PARENT_MAY_SEND.set(self.may_send):
             return self.function(*args, **kwargs)
@@ -49,6 +48,7 @@ class _Call:
 @run_once
 def watch_processes() -> None:
     """Wrap the methods that hand work to another process. They check nothing outside a job's handler."""
+    wrap_send_task()  # a spawned child need not have defined a job
     start: Any = BaseProcess.start
     submit: Any = ProcessPoolExecutor.submit
 
