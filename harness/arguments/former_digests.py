@@ -23,7 +23,7 @@ from pydantic_core import to_jsonable_python
 from harness.arguments.parts import get_fields, list_written_names
 
 ORIGINAL_DIGEST = "harness_original_digest"
-#: Takes that role in a message with generated values, where `ORIGINAL_DIGEST` vouches for the digest without them.
+#: Has that role in the stored messages with generated values that releases up to 0.13 sent.
 CALLER_DIGEST = "harness_caller_digest"
 #: One way to spell a value differently, and the keys that lead to it. All items of a list share a path.
 _Variant = tuple[str, tuple[Any, ...]]

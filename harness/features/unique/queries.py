@@ -256,12 +256,6 @@ class UniqueJobs:
         found = sql.first_row(f"{TAKE_LOCK}; {self._running}", _bind_key(service, name, claim))
         return None if found is None else str(found[0])
 
-    def list_held_with(self, session: Session, service: str, name: str) -> set[str]:
-        """Return every spelling of the key of the job that holds `name`."""
-        query = f"""SELECT other.name FROM {self._holders} h JOIN {self._holders} other USING (consumer, job_id)
-            WHERE h.service = :service AND h.name = :name AND starts_with(other.name, '{UNIQUE}:')"""
-        return set(session.scalars(text(query), {"service": service, "name": name}))
-
     # Merging
 
     def lock_waiting(self, session: Session, line: Line) -> tuple[list[WaitingJob], bool]:

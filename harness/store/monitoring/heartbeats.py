@@ -59,8 +59,8 @@ class Heartbeats:
     def prune(self, session: Session, service: str) -> None:
         """Delete old heartbeats."""
         t = self.table
-        old = delete(t).where(t.c.service.in_((service, current_relays(service))), t.c.seen_at < func.now() - RETENTION)
-        session.execute(old)
+        services = (service, f"{service}/limits")  # releases up to 0.13 have stored copies under the second name
+        session.execute(delete(t).where(t.c.service.in_(services), t.c.seen_at < func.now() - RETENTION))
 
 
 class HeartbeatSender:
@@ -72,8 +72,6 @@ class HeartbeatSender:
         self.service = service
         self.role = role
         self.names = names
-        #: Another service name under which to repeat each heartbeat.
-        self.echo: str | None = None
         self._next = 0.0
 
     def send(self) -> None:
@@ -87,18 +85,8 @@ class HeartbeatSender:
                 session.execute(text("SET LOCAL lock_timeout = '1s'"))
                 for name in sorted(self.names):  # a consistent lock order prevents deadlocks
                     self.heartbeats.touch(session, self.service, self.role, name)
-                    if self.echo is not None:
-                        self.heartbeats.touch(session, self.echo, self.role, name)
         except Exception as error:
             log.debug("could not write the heartbeat of %s %s: %s", self.role, self.names, error)
-
-
-def current_relays(service: str) -> str:
-    """Return the service name under which relays and watch processes repeat their heartbeats.
-
-    Workers of 0.12 report a process that does not as outdated.
-    """
-    return f"{service}/limits"
 
 
 def receiver_name(source: str, host: str) -> str:

@@ -167,7 +167,6 @@ class WorkerActivity:
             "pool": type(worker.pool).__module__.rpartition(".")[2],
             "busy": len(active),
             "reserved": reserved,
-            "enforces": ["unique", "limits"],  # or 0.12 takes this worker for an older one
             "running": running,
             "queues": {name: seen and seen[0] for name, seen in waits.items()},
             "completed": self._totals["completed"],

@@ -4,7 +4,7 @@ import time
 
 from harness.outcomes.totals import Successes
 from harness.store.monitoring.activity import Activity
-from harness.store.monitoring.heartbeats import RELAY, WATCH, current_relays
+from harness.store.monitoring.heartbeats import RELAY, WATCH
 from tests.rigs.dead_letters import SERVICE
 
 NO_BEAT = "silent:beat:harness.replay"
@@ -35,8 +35,6 @@ def seen(place, role, name, age=0):
     """Store a heartbeat that is `age` seconds old."""
     with place.database.begin() as session:
         place.store.heartbeats.touch(session, SERVICE, role, name)
-        if role == WATCH:
-            place.store.heartbeats.touch(session, current_relays(SERVICE), role, name)
     change = "UPDATE core.presence SET seen_at = now() - :age * interval '1 s' WHERE role = :role AND name = :name"
     place.run(change, age=age, role=role, name=name)
 

@@ -119,7 +119,7 @@ def test_receiver_sends_one_throttled_heartbeat_per_source(place: Place, monkeyp
 
 
 def test_old_heartbeats_are_pruned(place: Place) -> None:
-    for service, name in (("billing", "old"), ("billing", "new"), ("shop", "old")):
+    for service, name in (("billing", "old"), ("billing/limits", "old"), ("billing", "new"), ("shop", "old")):
         HeartbeatSender(place.database, place.store.heartbeats, service, "relay", name).send()
     place.run("UPDATE core.presence SET seen_at = now() - interval '8 days' WHERE name = 'old'")
     prune(place.database, place.store, "billing", 604_800, 7_776_000, place.events, PRUNERS)
