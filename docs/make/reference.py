@@ -134,7 +134,8 @@ Each POST accepts an `Idempotency-Key`: for a day, repeating the request returns
 list, pass its `older` value as `before`. Optional body fields are marked `?`. In paths, `act_id` is a bulk operation's
 ID, and `sha256` the checksum in an attached argument.
 
-An error is a problem document (RFC 9457) with `title`, `status` and `detail`:
+A request over 4 MB gets a 413 in plain text. Any other error is a problem document (RFC 9457) with `title`,
+`status` and `detail`:
 
 | Status | Meaning |
 |---|---|

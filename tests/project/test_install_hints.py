@@ -4,6 +4,7 @@ Installing this package by name could fetch an unrelated one from an index, so n
 """
 
 import re
+from importlib.metadata import PackageNotFoundError
 
 import pytest
 
@@ -30,9 +31,15 @@ def test_console_checks_every_package_of_its_extra() -> None:
 
 
 def test_console_names_only_the_missing_packages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A FastAPI application already has some of them."""
-    monkeypatch.setattr(packages, "find_spec", lambda module: module in ("fastapi", "uvicorn", "multipart"))
+    """A FastAPI application already has some of them, and others in an older version."""
+
+    def version(name):
+        if name == "jinja2":
+            raise PackageNotFoundError(name)
+        return "0.120.0" if name == "fastapi" else "1.0"
+
+    monkeypatch.setattr(packages, "version", version)
     shell = Shell("postgresql://ann@127.0.0.1:1/none")
     error = shell("console", code=1).stderr
     shell.close()
-    assert error.rstrip().endswith("pip install 'jinja2>=3.1.2' 'prometheus-client>=0.20'")
+    assert error.rstrip().endswith("pip install 'fastapi>=0.171' 'jinja2>=3.1.2'")

@@ -13,6 +13,7 @@ from fastapi.responses import RedirectResponse, Response
 from sqlalchemy.exc import DBAPIError
 from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
+from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from harness.core.errors import HarnessError, InvalidPayload, NoSuchDeadLetter, ReasonMissing, Refused
@@ -79,6 +80,8 @@ def create_app(harness: Runtime) -> FastAPI:
     app.state.metrics = lambda: exposition(service)
     for router in ROUTERS:
         app.include_router(router)
+    # FastAPI's `max_body_size` would answer from outside the next middleware, and so without its headers.
+    app.add_middleware(RequestBodyLimitMiddleware, max_body_size=MAX_REQUEST_BYTES)
     app.add_middleware(SecurityMiddleware, cache=app.state.access.cache)
     for error in (HarnessError, HTTPException, RequestValidationError, DBAPIError):
         app.add_exception_handler(error, handle_error)
@@ -112,22 +115,7 @@ class SecurityMiddleware:
         if access.is_forged(request) and not may_have_token:
             await handle_error(request, access.CrossSite())(scope, receive, send_with_headers)
         else:
-            await self.app(scope, _limit_body(receive), send_with_headers)
-
-
-def _limit_body(receive: Receive) -> Receive:
-    """Reject an oversized request body. Older FastAPI releases silently ignore their `max_body_size` argument."""
-    size = 0
-
-    async def limited() -> Message:
-        nonlocal size
-        message = await receive()
-        size += len(message.get("body", b""))
-        if size > MAX_REQUEST_BYTES:
-            raise HTTPException(413)
-        return message
-
-    return limited
+            await self.app(scope, receive, send_with_headers)
 
 
 # -- errors -----------------------------------------------------------------------------------------------------------

@@ -1,17 +1,25 @@
 """Check for the packages of the `console` extra without importing them."""
 
-from importlib.util import find_spec
+from importlib.metadata import PackageNotFoundError, version
 
-#: Each requirement, and the modules of which it installs at least one. python-multipart renamed its module in 0.0.13.
-REQUIREMENTS = {
-    "fastapi>=0.115.8": ("fastapi",),
-    "jinja2>=3.1.2": ("jinja2",),
-    "prometheus-client>=0.20": ("prometheus_client",),
-    "python-multipart>=0.0.9": ("python_multipart", "multipart"),
-    "uvicorn>=0.27": ("uvicorn",),
-}
+from packaging.requirements import Requirement
+
+REQUIREMENTS = (
+    "fastapi>=0.171",
+    "jinja2>=3.1.2",
+    "prometheus-client>=0.20",
+    "python-multipart>=0.0.18",
+    "uvicorn>=0.27",
+)
 
 
 def find_missing() -> list[str]:
-    """Return the console's requirements that are not installed."""
-    return [requirement for requirement, modules in REQUIREMENTS.items() if not any(map(find_spec, modules))]
+    """Return the console's requirements that are not installed, or only in an older version."""
+    return [line for line in REQUIREMENTS if not _is_met(Requirement(line))]
+
+
+def _is_met(requirement: Requirement) -> bool:
+    try:
+        return requirement.specifier.contains(version(requirement.name), prereleases=True)
+    except PackageNotFoundError:
+        return False

@@ -39,7 +39,7 @@ def console(ctx: click.Context, host: str, port: int) -> None:
     if ctx.invoked_subcommand is not None:
         return
     if missing := find_missing():
-        fail(f"The console requires packages that are not installed: pip install {shlex.join(missing)}")
+        fail(f"The console requires packages that are missing or too old: pip install {shlex.join(missing)}")
     from harness.ops.console.serve import serve  # requires the extra
 
     current_admin().tokens.find()  # fails early if the tables are missing

@@ -5,14 +5,19 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+from celery import Celery
 from pydantic import TypeAdapter
+from starlette.testclient import TestClient
 
+from harness import Harness
 from harness.arguments.attached import Attached
 from harness.ops.access.identity import Permission
+from harness.ops.console.app import MAX_REQUEST_BYTES, create_app
 from harness.store.fence import FenceState
 from tests.ops.console.conftest import EVERYTHING, Console
 from tests.rigs.dead_letters import Place, message
@@ -197,6 +202,18 @@ def test_read_fails_if_it_cannot_be_audited(console: Console, place: Place) -> N
     refused = client.get(f"{API}/dead-letters/{letter}")
     assert (refused.status_code, refused.headers["retry-after"]) == (503, "5")
     assert refused.json()["title"] == "Audit log unavailable"
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.parametrize(("size", "status"), [(MAX_REQUEST_BYTES, 422), (MAX_REQUEST_BYTES + 1, 413)])
+def test_size_limit_applies_before_sign_in_and_keeps_the_security_headers(size, status, is_chunked) -> None:
+    with Celery("limit", broker="memory://", set_as_current=False) as app:
+        harness = Harness(app, database_url="postgresql://ann@127.0.0.1:1/none")
+        with closing(harness), TestClient(create_app(harness), base_url="http://localhost") as client:
+            body = b"&".join([b"a=" + b"x" * 500_000] * 8)[:size]
+            headers = {"Content-Type": "application/x-www-form-urlencoded", "Sec-Fetch-Site": "same-origin"}
+            answer = client.post("/sign-in", content=iter([body]) if is_chunked else body, headers=headers)
+    assert (len(body), answer.status_code, answer.headers["X-Content-Type-Options"]) == (size, status, "nosniff")
 
 
 def test_oversized_request_is_rejected(console: Console, place: Place) -> None:
