@@ -21,7 +21,7 @@ jobs:
       fail-fast: false
       matrix:
         part: [1/3, 2/3, 3/3]
-    # Debian: .ci/run installs RabbitMQ, chromium and pgbouncer from its packages, as root.
+    # Debian: .ci/install_servers installs RabbitMQ, chromium and pgbouncer from its packages, as root.
     container:
       image: docker.io/library/python:3.15-bookworm
       options: --init --shm-size=1g
