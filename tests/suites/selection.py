@@ -1,9 +1,10 @@
 """Assign each test to exactly one suite."""
 
 import tomllib
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from enum import StrEnum
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -41,12 +42,12 @@ def get_file(test_id: str) -> str:
     return test_id.partition("::")[0]
 
 
-def is_repeat(test_id: str, collected: Container[str]) -> bool:
+def is_repeat(test_id: str, collected: Container[str], rules: Iterable[dict[str, Any]] = EXHAUSTIVE["repeats"]) -> bool:
     """Return whether a test is a listed variant of another test that exists."""
     file, _, name = test_id.partition("::")
     return any(
         variant in name and f"{file}::{name.replace(variant, repeat['of'])}" in collected
-        for repeat in EXHAUSTIVE["repeats"]
+        for repeat in rules
         if test_id.startswith(tuple(repeat["tests"]))
         for variant in repeat["variants"]
     )

@@ -72,6 +72,15 @@ def test_exhaustive_list_names_existing_paths():
     assert [test for test in listed if not (ROOT / get_file(test)).exists()] == []
 
 
+@pytest.mark.process
+def test_each_rule_for_repeats_matches_a_test():
+    """A rule that outlives its tests' names would silently return them to CI."""
+    collected = set(collect("test-all"))
+    assert [
+        rule for rule in EXHAUSTIVE["repeats"] if not any(is_repeat(test, collected, [rule]) for test in collected)
+    ] == []
+
+
 def test_only_variant_of_a_test_is_no_repeat():
     test = "tests/worker/test_rollout.py::test_new"
     assert is_repeat(f"{test}[rabbitmq-1]", {f"{test}[redis-1]"})
