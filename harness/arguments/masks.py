@@ -9,6 +9,7 @@ from typing import Any
 
 from harness.arguments.redaction import MASK
 from harness.core.errors import Refused
+from harness.core.masked_text import MaskedText
 
 #: A mask is a run of exactly this length. A client may have percent-encoded it in a URL.
 _MASK = re.compile(rf"(?<!\*){re.escape(MASK)}(?!\*)|(?<!%2A)(?:%2A){{{len(MASK)}}}(?!%2A)", re.IGNORECASE)
@@ -34,6 +35,15 @@ def find_masks(shown: Any, original: Any = None) -> list[str]:
     return [place for place, text in _list_masks(shown, "") if own.get(place) != text]
 
 
+def mark_masks(shown: Any, places: Collection[str], place: str = "") -> Any:
+    """Return a copy in which the strings at these `places` cannot be sent."""
+    if isinstance(shown, dict):
+        return {key: mark_masks(item, places, _join(place, key)) for key, item in shown.items()}
+    if isinstance(shown, list):
+        return [mark_masks(item, places, _join(place, index)) for index, item in enumerate(shown)]
+    return MaskedText(shown) if place in places else shown
+
+
 def refuse_masks(arguments: Any, literal: Collection[str] = ()) -> None:
     """Raise MaskSent if `arguments` contain a mask outside the `literal` places."""
     if places := [place for place in find_masks(arguments) if place not in literal]:
@@ -46,4 +56,8 @@ def _list_masks(value: Any, place: str) -> Iterator[tuple[str, str]]:
             yield place, value
     elif isinstance(value, dict | list | tuple):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _list_masks(item, f"{place}/{str(key).replace('~', '~0').replace('/', '~1')}")
+            yield from _list_masks(item, _join(place, key))
+
+
+def _join(place: str, key: object) -> str:
+    return f"{place}/{str(key).replace('~', '~0').replace('/', '~1')}"

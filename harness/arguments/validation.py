@@ -32,6 +32,7 @@ from harness.arguments.serialization import (
     write_marked,
 )
 from harness.core.errors import InvalidPayload, SignatureError, UsageError
+from harness.core.masked_text import reject_masked
 from harness.core.text import bounded, clean, type_name
 
 Handler = Callable[..., Any]
@@ -338,6 +339,7 @@ class Signature:
         A value that would not survive the round trip is left to the message's serializer. `first` is the position of
         `args[0]` when other arguments will be prepended.
         """
+        reject_masked(self.job, (args, kwargs))
         if self.store is not None:
             token = STORE.set(self.store)
             try:
