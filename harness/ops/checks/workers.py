@@ -1,11 +1,15 @@
 """Checks of the worker's consumer and pool, and of the heartbeats of beat, relays and receivers."""
 
-from collections.abc import Iterator
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
 
 from celery.worker.consumer import Consumer as CeleryConsumer
 from kombu.utils.imports import symbol_by_name
 
 from harness.brokers.postgresql import is_postgresql
+from harness.core.task_names import DISCARD, REPLAY
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.runtime import JobBase
@@ -98,20 +102,55 @@ def external_queues(facts: Facts) -> Iterator[Observation]:
         yield f"{who[0].upper()}{who[1:]} the external queue {name!r}."
 
 
-def _consumed_jobs(facts: Facts) -> list[JobBase]:
-    """Return the jobs whose default route may lead to a queue that this worker consumes."""
+@check(
+    "`task_routes`, `task_default_queue`, `-Q`",
+    Diagnosis(
+        Severity.warning,
+        means="If you send it, it waits until a worker reads that queue. The CLI, the console and "
+        "harness.dead_letters() do not need it.",
+        do='Unless such a worker is about to start, add this to task_routes: "harness.*": {"queue": "QUEUE"}',
+    ),
+    start=AtStartup.logs,
+    part="database",
+)
+def replay_route(facts: Facts) -> Iterator[Observation]:
+    running = facts.server.consumed
+    if running is None and facts.server.has_workers:  # their queues are unknown
+        return
+    consumed = facts.find_consumed()[1] | (running or frozenset())
+    find_queue = _build_queue_finder(facts)
+    unread: dict[str, list[str]] = {}
+    for name in (REPLAY, DISCARD):
+        if consumed and (queue := find_queue(facts.harness.app.tasks[name])) and queue not in consumed:
+            unread.setdefault(queue, []).append(name)
+    for queue, names in unread.items():
+        (diagnosis,) = replay_route.diagnoses
+        yield (
+            replace(diagnosis, do=diagnosis.do.replace('"QUEUE"', json.dumps(min(consumed)))),
+            f"No running worker reads the queue {queue!r}, which receives a message to {' or '.join(names)}.",
+        )
+
+
+def _build_queue_finder(facts: Facts) -> Callable[[Any], str | None]:
+    """Return a function that gives the queue of a task's default route, or None if that is unknown."""
     amqp = facts.harness.app.amqp
     # Routing adds missing queues, so work on a copy.
     router = amqp.Router(amqp.Queues(list(amqp.queues.values())), create_missing=True)
 
-    def is_consumed(task: JobBase) -> bool:
+    def find_queue(task: Any) -> str | None:
         try:
             route = router.route(dict(task._get_exec_options()), task.name, (), {}, task)
         except Exception:  # a custom router may need the call's arguments
-            return True
-        return "queue" not in route or route["queue"].name in facts.find_consumed()[1]
+            return None
+        return str(route["queue"].name) if "queue" in route else None
 
-    return list(filter(is_consumed, facts.jobs()))
+    return find_queue
+
+
+def _consumed_jobs(facts: Facts) -> list[JobBase]:
+    """Return the jobs whose default route may lead to a queue that this worker consumes."""
+    find_queue = _build_queue_finder(facts)
+    return [task for task in facts.jobs() if find_queue(task) in {None, *facts.find_consumed()[1]}]
 
 
 @check(
