@@ -68,15 +68,17 @@ def install_tasks(harness: Runtime) -> None:
         reason: str | None = None,
         current_limits: bool = False,
         no_effect: bool = False,
+        out_of_order: bool = False,
     ) -> dict[str, Any]:
         """Replay the given dead letters, or by default those that their job's `can_replay` accepts."""
-        for name, flag in (("current_limits", current_limits), ("no_effect", no_effect)):
+        flags = {"current_limits": current_limits, "no_effect": no_effect, "out_of_order": out_of_order}
+        for name, flag in flags.items():
             if flag is not False and (flag is not True or letter_ids is None):
                 raise UsageError(f"{name} must be True or False, and applies only to the given letter_ids.")
         if letter_ids is None:  # any caller but beat expects a complete sweep
             is_scheduled = replay.is_scheduled
             return {} if is_scheduled and harness.disabled_reason else load().sweep(actor, is_scheduled=is_scheduled)
-        return load().replay(letter_ids, actor, reason, current_limits=current_limits, no_effect=no_effect)
+        return load().replay(letter_ids, actor, reason, **flags)
 
     @app.task(name=DISCARD, **options)
     def discard(letter_ids: LetterIds, reason: str, actor: str = DISCARD) -> dict[str, Any]:

@@ -272,6 +272,14 @@ class Runtime:
         task = self.app.tasks.get(name)
         return is_job(task) and task.refusal is None and task.spec.external is not None
 
+    def may_read_key(self, name: str) -> bool:
+        """Return False if the task is known and its handler gets no `Job`, so that it has no idempotency key."""
+        task = self.app.tasks.get(name)
+        if not is_job(task) or task.refusal is not None:
+            return task is None or is_job(task)
+        signature = task.signature_of_handler
+        return "job" in signature.injected.values() or signature.batch_parameter is not None
+
     def destination(self, task: str | None, queue: str | None, *, current_limits: bool = False) -> Destination:
         """Return the target of a redirected replay. Raises UsageError if `task` is not a job."""
         if task is None:

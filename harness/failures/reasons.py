@@ -62,7 +62,12 @@ def _build_usual_rules(advice: Advice) -> Rules:
     )
 
 
-FORGOTTEN_KEY = "The provider may have forgotten the idempotency key, so check there before a replay."
+MAY_CALL_AGAIN = "Check the other service before a replay, which may repeat the call."
+#: Follows an idempotency key. Only the handler knows whether the other service was given it.
+IF_KEY_WAS_SENT = (
+    "Search for this key only if the handler passes job.idempotency_key on. It protects a replay only while the "
+    "service remembers it."
+)
 RULES = {
     Reason.exhausted: _build_usual_rules(
         Advice(
@@ -161,9 +166,9 @@ RULES = {
             "Its call to another service may have taken effect",
             "have called another service, which may have taken effect",
             "Look first",
-            "Look up its idempotency key in the other service.",
-            "Discard it if the call succeeded. If it did not and is no longer in flight, replay it with the same "
-            "key. If unsure, leave it open. The key protects a replay only while the service remembers it.",
+            "Look for the call in the other service, by its time and the job's arguments.",
+            "Discard it if the call succeeded. If it did not and is no longer in flight, replay it. If unsure, "
+            "leave it open.",
         ),
         is_in_doubt=True,
         is_requested=False,
@@ -402,23 +407,23 @@ def advice_for(
         advice = replace(advice, more=f"{CHECKED_AT_COMMIT} {advice.more}".strip())
     if external:
         safe = "Look first" if advice.safe.startswith("Yes") else advice.safe
-        return replace(advice, safe=safe, more=f"{warning} {_warn_of_key(failures)} {advice.more}".strip())
+        return replace(advice, safe=safe, more=f"{warning} {_warn_of_call(failures)} {advice.more}".strip())
     if warning and advice.safe.startswith("Yes"):
         safe = "Only if the job is idempotent or uses once()"
         return replace(advice, safe=safe, more=f"{warning} {advice.more}".strip())
     return advice
 
 
-def _warn_of_key(failures: Sequence[PartialFailure]) -> str:
-    """Say how old the idempotency key of a job with external effects is, as far as its first failure shows."""
+def _warn_of_call(failures: Sequence[PartialFailure]) -> str:
+    """Say when a job with external effects first made its call, as far as its first failure shows."""
     if not failures or "at" not in failures[0]:
-        return FORGOTTEN_KEY
+        return MAY_CALL_AGAIN
     latest = datetime.fromisoformat(failures[0]["at"]).astimezone(UTC)
     # The attempt began after the job was stored. A lost worker's failure is recorded much later.
     earliest = latest - timedelta(seconds=failures[0].get("failed_after", 0))
     since, until = (f"{moment:%Y-%m-%d %H:%M}" for moment in (earliest, latest))
     when = f"at {until}" if since == until else f"between {since} and {until}"
-    return f"It was first attempted {when} UTC. {FORGOTTEN_KEY}"
+    return f"It was first attempted {when} UTC. {MAY_CALL_AGAIN}"
 
 
 def happened(reason: Reason, count: int, noun: str = "job", *, fingerprint: str = "") -> str:

@@ -18,6 +18,7 @@ from harness.outcomes.outcome import Discarded, Events, Replayed
 from harness.schema.tables import Tables
 from harness.store.audit import Action
 from harness.store.fence import FenceState
+from harness.store.replay_order import ReplayOrder
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
@@ -67,6 +68,12 @@ class BatchQueries:
                 remember = coalesce(nullif(CAST(:remember AS float8), 0), f.remember)
             FROM {self.letters} d WHERE d.id = ANY(:ids) AND f.job_id = d.job_id AND f.consumer = d.consumer"""
         session.execute(text(query), {"ids": letter_ids, "state": str(state), "remember": remember})
+
+
+def find_overtaking(session: Session, store: Store, service: str, letters: Sequence[Row[Any]]) -> set[int]:
+    """Return the IDs whose replay would overtake a dead letter outside these rows, which have an `ordering_key`."""
+    ordered = [letter.id for letter in letters if letter.ordering_key is not None]
+    return set(store.get(ReplayOrder).find_overtaken(session, service, ordered)) if ordered else set()
 
 
 def requeue_all(session: Session, store: Store, letter_ids: Sequence[int], actor: str, reason: str | None) -> None:
@@ -127,7 +134,9 @@ class Batches:
                 self.store.fence.set_lock_timeout(session, self.wait_ms)
                 letters = self.store.get(BatchQueries).lock_replayable(session, self.service, letter_ids)
                 unchanged = [letter.id for letter in letters if self.seen.get(letter.id) in (None, letter.replays)]
-                if unchanged != letter_ids:
+                if unchanged != letter_ids or (
+                    is_replay and find_overtaking(session, self.store, self.service, letters)
+                ):
                     raise Refused("Some of these dead letters need an individual check.")
                 if self.dry_run:
                     return True

@@ -44,6 +44,7 @@ from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Destination, is_withdrawn
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival, InboxRow, is_outside
+from harness.store.replay_order import ReplayOrder, sort_within_keys
 from harness.store.store import FeatureRowsUnavailable, Store
 
 log = logging.getLogger("harness")
@@ -81,6 +82,7 @@ def replay(
     then: Then | None = None,
     rerun_finished: bool = False,
     no_effect: bool = False,
+    out_of_order: bool = False,
     dry_run: bool = False,
 ) -> Result:
     """Run an open dead letter's job again, with the same ID and bytes and a full set of attempts.
@@ -92,6 +94,7 @@ def replay(
         then: Adds writes to the transaction.
         rerun_finished: Confirms the replay of a task that swallowed its error and returned normally.
         no_effect: States that a job whose outcome is in doubt did not take effect. `reason` is the evidence.
+        out_of_order: Confirms that the job may run before an earlier pending dead letter of its ordering key.
         dry_run: Makes the same checks, but changes nothing.
 
     Returns:
@@ -116,6 +119,8 @@ def replay(
             raise build_not_confirmed([letter_id])
         if locked.letter.reason in CHECK_BEFORE_REPLAY and locked.row is None:
             check_no_effect(f"The job of dead letter {letter_id}", no_effect, reason)
+        if not out_of_order:
+            check_order(locked.session, store, locked.letter)
         if dry_run:
             _check_destination(store, locked, to or Destination())
         else:
@@ -135,6 +140,31 @@ def build_not_confirmed(letter_ids: Sequence[int]) -> NotConfirmed:
         f"The task of {which} returned normally, so a replay repeats its work. Nothing was done. Confirm with "
         "rerun_finished in the API, --rerun-finished in the CLI, or the checkbox in a form."
     )
+
+
+class Overtakes(NotConfirmed):
+    """The job would run before that of the pending dead letter `earlier_id`, which has the same ordering key."""
+
+    earlier_id: int
+
+
+def check_order(session: Session, store: Store, letter: DeadLetter) -> None:
+    """Raise Overtakes if a dead letter's job would run before an earlier one of its ordering key."""
+    if letter.sequence is None:
+        return
+    earlier_id = store.get(ReplayOrder).find_overtaken(session, letter.service, [letter.id]).get(letter.id)
+    if earlier_id is None:
+        return
+    earlier = store.dead_letters.get(session, letter.service, earlier_id)
+    is_same_tenant = earlier is not None and earlier.tenant == letter.tenant
+    which = f"dead letter {earlier_id}" if is_same_tenant else "another tenant's dead letter"
+    error = Overtakes(
+        f"Dead letter {letter.id} would overtake {which}, which is earlier in the same ordering key and still "
+        "pending. Nothing was done. Replay or discard the earlier one first. To run this one regardless, confirm "
+        "with out_of_order in the API and in Python, --out-of-order in the CLI, or the checkbox on its page."
+    )
+    error.earlier_id = earlier_id
+    raise error
 
 
 def check_no_effect(subject: str, is_stated: bool, evidence: str | None) -> None:
@@ -351,6 +381,7 @@ def replay_many(
     to: Destination | None = None,
     rerun_finished: bool = False,
     no_effect: bool = False,
+    out_of_order: bool = False,
     in_batches: bool = False,
     dry_run: bool = False,
 ) -> dict[str, int]:
@@ -358,7 +389,7 @@ def replay_many(
 
     Each has its own transaction, because holding two fences could deadlock with workers. If the database becomes
     unavailable, the rest count as failed. Calling again with the same IDs is safe.
-    `seen` is as for `replay`, by ID.
+    `seen` is as for `replay`, by ID. Those of one ordering key are replayed in its order, not in that of the IDs.
 
     With `in_batches`, those that are free and need no individual check share transactions. `progress` is then called
     after the whole batch has committed.
@@ -367,20 +398,39 @@ def replay_many(
         Action.replayed, database, store, service, actor, events, reason, WAIT_MS_OF_MANY, dry_run, {**seen}
     )
 
+    keys: dict[int, str] = {}
+    #: The keys that a dry run has passed so far. It leaves their dead letters pending, so `check_order` cannot tell.
+    cleared: set[str] = set()
+    overtaken: dict[int, int] = {}
+
+    def arrange() -> list[int]:
+        with database.begin("replay_order") as session:
+            keys.update(store.get(ReplayOrder).read_keys(session, service, letter_ids))
+            if dry_run:
+                cleared.update(keys.values())
+                overtaken.update(store.get(ReplayOrder).find_overtaken(session, service, list(keys)))
+        return sort_within_keys(letter_ids, keys)
+
     def apply(letter_id: int) -> Result:
         where = (database, store, service, letter_id, actor, events)
-        return replay(
-            *where,
-            reason,
-            seen=batches.seen.get(letter_id),
-            wait_ms=WAIT_MS_OF_MANY,
-            to=to,
-            rerun_finished=rerun_finished,
-            no_effect=no_effect,
-            dry_run=dry_run,
-        )
+        try:
+            return replay(
+                *where,
+                reason,
+                seen=batches.seen.get(letter_id),
+                wait_ms=WAIT_MS_OF_MANY,
+                to=to,
+                rerun_finished=rerun_finished,
+                no_effect=no_effect,
+                out_of_order=out_of_order or (keys.get(letter_id) in cleared and letter_id not in overtaken),
+                dry_run=dry_run,
+            )
+        except Refused:
+            cleared.discard(keys.get(letter_id))
+            raise
 
-    return _each(letter_ids, batches, apply, progress, in_batches=in_batches and to in (None, Destination()))
+    in_batches = in_batches and to in (None, Destination())
+    return _each(letter_ids, batches, apply, progress, in_batches=in_batches, arrange=arrange)
 
 
 def discard_many(
@@ -417,16 +467,19 @@ def _each(
     progress: Progress | None,
     *,
     in_batches: bool,
+    arrange: Callable[[], list[int]] | None = None,
 ) -> dict[str, int]:
     wanted = Result(batches.action)
     counts = {str(wanted): 0, str(Result.resolved): 0, "refused": 0, "failed": 0}
     outage: DatabaseUnavailable | None = None
+    distinct = list(dict.fromkeys(letter_ids))
     try:
+        if len(distinct) > 1 and arrange is not None:
+            distinct = _with_retries(arrange)
         if len(letter_ids) > 1 and not batches.dry_run:
             _with_retries(partial(batches.audit_start, len(letter_ids)))
     except DatabaseUnavailable as error:
         outage = error
-    distinct = list(dict.fromkeys(letter_ids))
     is_batched = False
     for position, letter_id in enumerate(distinct):
         if in_batches and outage is None and position % BATCH_SIZE == 0:

@@ -27,6 +27,7 @@ from harness.maintenance.replay import replay
 from harness.outcomes.outcome import Events, Swept
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter
+from harness.store.replay_order import ReplayOrder, sort_within_keys
 from harness.store.store import Store
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
 
@@ -65,7 +66,8 @@ def sweep(
         resolved: The job had already succeeded.
         not_yet: The gate returned false.
         surfaced: Too old or replayed too often, and now left to an operator.
-        skipped: Not reached in time, held by another process, or the arguments do not fit the handler.
+        skipped: Not reached in time, held by another process, behind a pending dead letter of its ordering key, or the
+            arguments do not fit the handler.
         failed: The gate or the database raised. The error is logged.
     """
     counts = dict.fromkeys(("replayed", "resolved", "not_yet", "surfaced", "skipped", "failed"), 0)
@@ -74,7 +76,7 @@ def sweep(
         with database.begin("replay_sweep") as session:
             ids = store.dead_letters.pending_ids(session, job.service, job.task, job.consumer, reason)
         pending += [(job, letter_id) for letter_id in ids]
-    for job, letter_id in _yield_until_timeout(pending, timeout):
+    for job, letter_id in _yield_until_timeout(_arrange(database, store, pending), timeout):
         try:
             with gate_context(sessions):
                 counts[_sweep_one(database, store, job, letter_id, actor, events, decode, is_late)] += 1
@@ -93,6 +95,16 @@ def sweep(
     if any(totals.values()):
         events.emit(Swept(**totals, service=next(iter(jobs.values())).service))
     return counts
+
+
+def _arrange(database: Database, store: Store, pending: list[tuple[JobSpec, int]]) -> list[tuple[JobSpec, int]]:
+    """Put the dead letters of each ordering key, which may belong to several jobs, in its order."""
+    if len(pending) < 2:
+        return pending
+    jobs = {letter_id: job for job, letter_id in pending}
+    with database.begin("replay_sweep") as session:
+        keys = store.get(ReplayOrder).read_keys(session, pending[0][0].service, list(jobs))
+    return [(jobs[letter_id], letter_id) for letter_id in sort_within_keys(list(jobs), keys)]
 
 
 def _yield_until_timeout(items: Sequence[tuple[JobSpec, int]], timeout: float) -> Iterator[tuple[JobSpec, int]]:

@@ -1,6 +1,7 @@
 """`harness.dead_letters()` lists, replays and discards, also in a test's transaction."""
 
 import asyncio
+import json
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from uuid import UUID
@@ -150,3 +151,52 @@ def test_invalid_argument_is_named_and_changes_nothing(harness, ids):
     with pytest.raises(Refused, match="reason"):
         letters.discard(ids["a"], reason=" ")
     assert letters.count() == 3
+
+
+def test_masked_value_cannot_be_sent_but_equal_text_can(harness, harness_jobs, harness_session):
+    @harness.job(name="sync", shared=False)
+    def sync(url: str, targets: dict[str, list[str]] | None = None) -> None:
+        raise Permanent("unreachable")
+
+    @harness.app.task(name="plain", shared=False)
+    def plain(payload) -> None: ...
+
+    sync.delay(url="postgresql://app:open-sesame@db/shop")
+    harness_jobs.drain()
+    [letter] = harness.dead_letters().list()
+    masked = letter.payload["kwargs"]["url"]
+    for send in (
+        lambda: sync.delay(**letter.payload["kwargs"]),
+        lambda: sync.delay("x", {"primary": [masked]}),
+        lambda: harness.enqueue(harness_session, sync.s(masked)),
+        lambda: plain.delay(letter.payload),
+        lambda: sync.apply_async(["x"], link=plain.si(masked)),
+    ):
+        with pytest.raises(UsageError, match="its secret is masked"):
+            send()
+    sync.delay(json.loads(json.dumps(masked)))
+    assert len(harness_jobs.drain()) == 1
+
+
+def test_replay_loop_over_one_key_writes_the_newest_state_last(harness, harness_jobs, harness_session):
+    written = []
+    is_down = True
+
+    @harness.job(name="set_state", shared=False)
+    def set_state(version: int) -> None:
+        if is_down:
+            raise Permanent("down")
+        written.append(version)
+
+    for version in range(8):
+        harness.enqueue(harness_session, set_state.s(version), ordering_key="k")
+    harness_jobs.drain()
+    is_down = False
+    letters = harness.dead_letters()
+    found = letters.list()
+    with pytest.raises(Refused, match=f"would overtake dead letter {found[-1].id},"):
+        letters.replay(found[0].id)
+    for letter in reversed(found):
+        letters.replay(letter.id)
+        harness_jobs.drain()
+    assert written == [*range(8)]

@@ -134,14 +134,15 @@ class DeadLetterAdmin(admin.ModelAdmin):
         if "confirm" not in request.POST:
             preview = service.bulk.preview(action, Filter(ids=tuple(selected)))
             context = {"form": form, "action": action, "letters": letters, "preview": preview}
+            context["overtakes"] = action == "replay" and service.letters.would_overtake(preview.ids)
             return self._render(request, "confirm", f"{action.title()} these dead letters?", **context)
         to = Destination(current_limits=form.cleaned_data["current_limits"])
-        stated = {name: form.cleaned_data[name] for name in ("rerun_finished", "no_effect")}
+        stated = {name: form.cleaned_data[name] for name in ("rerun_finished", "no_effect", "out_of_order")}
         replay = partial(service.review.replay, to=to, **stated)
         run: Callable[..., object] = replay if action == "replay" else service.review.discard
-        for letter_id, seen in selected.items():
+        for letter_id in service.letters.sort_for_replay(list(selected)):
             try:
-                result = run(letter_id, reason if action == "discard" else reason or None, seen=seen)
+                result = run(letter_id, reason if action == "discard" else reason or None, seen=selected[letter_id])
             except DatabaseUnavailable:
                 raise
             except HarnessError as error:

@@ -52,6 +52,7 @@ class ActionForm(forms.Form):
     reason = forms.CharField(required=False)
     rerun_finished = forms.BooleanField(required=False)
     no_effect = forms.BooleanField(required=False)
+    out_of_order = forms.BooleanField(required=False)
     current_limits = forms.BooleanField(required=False)
 
 

@@ -14,7 +14,7 @@ from harness.core.text import pluralize
 from harness.failures.failure import Reason
 from harness.failures.reasons import (
     CHECK_BEFORE_REPLAY,
-    FORGOTTEN_KEY,
+    MAY_CALL_AGAIN,
     SELDOM_REPLAYED,
     STALL_WARNING,
     VANISHED,
@@ -213,7 +213,7 @@ def summarize_cause(
     )
     safe, colour, rest = _safe(advice)
     do = name_fields(f"{advice.do} {STALL_WARNING}" if cause.error_type == VANISHED else advice.do)
-    do += f" {FORGOTTEN_KEY}" if external else ""
+    do += f" {MAY_CALL_AGAIN}" if external else ""
     if cause.retries:
         do = "Fix the error of the replayed jobs before their attempts run out, and before you replay more."
     elif not cause.pending:

@@ -32,6 +32,7 @@ class DeadLetterReview(Collaborator):
         then: Then = noop,
         rerun_finished: bool = False,
         no_effect: bool = False,
+        out_of_order: bool = False,
     ) -> Result:
         """Run a dead job again with its original message. Another task or queue in `to` also requires `edit`."""
         self._authorize([letter_id], *_replay_permissions(to))
@@ -48,6 +49,7 @@ class DeadLetterReview(Collaborator):
             then=then,
             rerun_finished=rerun_finished,
             no_effect=no_effect,
+            out_of_order=out_of_order,
         )
 
     @requiring_audit()
@@ -74,12 +76,23 @@ class DeadLetterReview(Collaborator):
         reason: str,
         *,
         literal: Sequence[str] = (),
+        out_of_order: bool = False,
         seen: int | None = None,
         then: Then = noop,
     ) -> str:
         """Send a dead job as a new job with these arguments, and return its ID."""
         self._authorize([letter_id], Permission.view_payload, Permission.edit)
-        return edit(self.harness, letter_id, arguments, self.actor, reason, literal=literal, seen=seen, then=then)
+        return edit(
+            self.harness,
+            letter_id,
+            arguments,
+            self.actor,
+            reason,
+            literal=literal,
+            out_of_order=out_of_order,
+            seen=seen,
+            then=then,
+        )
 
     def validate_edit(self, letter_id: int, arguments: Mapping[str, Any], literal: Sequence[str] = ()) -> None:
         """Raise InvalidPayload if the handler would reject these arguments. Changes nothing."""
@@ -98,6 +111,7 @@ class DeadLetterReview(Collaborator):
         to: Destination | None = None,
         rerun_finished: bool = False,
         no_effect: bool = False,
+        out_of_order: bool = False,
         in_batches: bool = False,
         dry_run: bool = False,
     ) -> dict[str, int]:
@@ -126,6 +140,7 @@ class DeadLetterReview(Collaborator):
                 to=to,
                 rerun_finished=rerun_finished,
                 no_effect=no_effect,
+                out_of_order=out_of_order,
                 in_batches=in_batches,
                 dry_run=dry_run,
             )

@@ -16,9 +16,9 @@ from sqlalchemy.orm import Session
 from harness.core.errors import Refused
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
-from harness.maintenance.batches import discard_all, requeue_all
-from harness.maintenance.replay import WAIT_MS_OF_MANY, Result, check_reason, discard, replay
-from harness.ops.letters.bulk_queries import ActState, BulkQueries, BulkRequest, Leased, ReplayCounts
+from harness.maintenance.batches import discard_all, find_overtaking, requeue_all
+from harness.maintenance.replay import WAIT_MS_OF_MANY, Overtakes, Result, check_reason, discard, replay
+from harness.ops.letters.bulk_queries import FLAGS, ActState, BulkQueries, BulkRequest, Leased, ReplayCounts
 from harness.outcomes.outcome import Discarded, Events, Replayed
 from harness.store.audit import Action
 from harness.store.dead_letters import Destination
@@ -69,8 +69,7 @@ def confirm(
     with database.begin("bulk") as session:
         act_id = store.get(BulkQueries).create(session, service, actor, wanted, letters)
         about = {"act": act_id, "action": wanted.action, "dead_letters": len(letters)}
-        if wanted.current_limits:
-            about["current_limits"] = True
+        about |= {name: True for name in FLAGS if getattr(wanted, name)}
         store.audit.write(
             session, service=service, actor=actor, action=Action.bulk, reason=wanted.reason, details=about
         )
@@ -141,8 +140,7 @@ def _process(
     """Process an operation's next dead letters and return how many were handled."""
     if allowed > 0 and operation.action == "replay":
         with database.begin("bulk") as session:
-            current_limits = store.get(BulkQueries).uses_current_limits(session, service, operation.id)
-        operation = replace(operation, current_limits=current_limits)
+            operation = replace(operation, **store.get(BulkQueries).read_flags(session, service, operation.id))
     until = time.monotonic() + seconds
     handled = 0
     try:
@@ -152,10 +150,12 @@ def _process(
             with database.begin("bulk") as session:
                 others = store.get(BulkQueries).next(session, operation.id, size - batched)
             for letter_id, replays in others:
-                _process_one(database, store, service, events, operation, letter_id, replays)
+                processed = _process_one(database, store, service, events, operation, letter_id, replays)
                 handled += 1
                 if time.monotonic() > until:
                     return handled
+                if processed != letter_id:  # `others` is out of date
+                    break
             if not batched and not others:
                 break
     except Ended:
@@ -177,6 +177,9 @@ def _process_batch(database: Database, store: Store, service: str, events: Event
             letters = store.get(BulkQueries).take(session, operation.id, size)
             if letters is None:
                 raise Ended("The bulk operation has ended.")
+            if replays and not operation.out_of_order:
+                overtaking = find_overtaking(session, store, service, letters)
+                letters = [letter for letter in letters if letter.id not in overtaking]
             ids = [letter.id for letter in letters]
             if not ids:
                 return 0
@@ -199,7 +202,9 @@ def _process_batch(database: Database, store: Store, service: str, events: Event
 
 def _process_one(
     database: Database, store: Store, service: str, events: Events, operation: Leased, letter_id: int, replays: int
-) -> None:
+) -> int:
+    """Handle a dead letter, or else one of the operation's that precedes it in its ordering key. Return that ID."""
+
     def note(session: Session, result: Result) -> None:
         if not store.get(BulkQueries).note(session, operation.id, letter_id, str(result)):
             raise Ended("The bulk operation has ended.")
@@ -217,12 +222,18 @@ def _process_one(
                 then=note,
                 rerun_finished=True,
                 no_effect=True,
+                out_of_order=operation.out_of_order,
             )
         else:
             discard(*where, operation.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
     except Ended, DatabaseUnavailable:
         raise
     except Exception as error:  # one failure must not block the rest
+        if isinstance(error, Overtakes):
+            with database.begin("bulk") as session:
+                earlier_replays = store.get(BulkQueries).get_waiting(session, operation.id, error.earlier_id)
+            if earlier_replays is not None:
+                return _process_one(database, store, service, events, operation, error.earlier_id, earlier_replays)
         if not isinstance(error, Refused):
             log.warning(
                 "bulk operation %d: dead letter %d: %s: %s", operation.id, letter_id, type(error).__name__, error
@@ -230,3 +241,4 @@ def _process_one(
         with database.begin("bulk") as session:
             if not store.get(BulkQueries).note(session, operation.id, letter_id, "refused", str(error)[:1000]):
                 raise Ended("The bulk operation has ended.") from error
+    return letter_id

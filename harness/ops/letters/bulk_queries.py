@@ -27,6 +27,8 @@ LEASE = 60
 KEPT = 30
 #: Seconds after which a tracked task's replay that is neither running nor reported counts as unconfirmed.
 CONFIRM_WITHIN = 3600
+#: The options of a bulk replay that have no column.
+FLAGS = ("current_limits", "out_of_order")
 #: How many more unfinished replays than `stop_after` are checked for retries. The oldest are, because they run first.
 RETRY_LOOKAHEAD = 1000
 #: The SQL for an inbox row's latest failure. A run that was cut off leaves a record, but is no failure.
@@ -52,7 +54,8 @@ class BulkRequest:
     """A request for a bulk `replay` or `discard`.
 
     `rate` limits dead letters per second, and `stop_after` the number of failed replays. None means no limit.
-    `current_limits` clears each message's time limits.
+    `current_limits` clears each message's time limits. Without `out_of_order`, a dead letter is refused if it would
+    overtake one of its ordering key that is not selected.
     """
 
     action: str
@@ -61,6 +64,7 @@ class BulkRequest:
     stop_after: int | None = None
     cause_id: int | None = None
     current_limits: bool = False
+    out_of_order: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +146,7 @@ class Leased:
     stop_after: int | None
     behind: float
     current_limits: bool = False
+    out_of_order: bool = False
 
 
 _RESULTS = ("replayed", "succeeded", "failed_again", "resolved", "discarded", "refused", "unconfirmed")
@@ -251,15 +256,16 @@ class BulkQueries:
             )
         )"""
 
-    def uses_current_limits(self, session: Session, service: str, act_id: int) -> bool:
-        """Return whether an operation was confirmed with `current_limits`, which its audit entry records."""
+    def read_flags(self, session: Session, service: str, act_id: int) -> dict[str, Any]:
+        """Return the `FLAGS` with which an operation was confirmed, which its audit entry records."""
         # `letter_id IS NULL` lets an index skip the entries of single dead letters, which are almost all.
         query = f"""
-            SELECT details -> 'current_limits' FROM {self._audit.fullname}
+            SELECT details FROM {self._audit.fullname}
             WHERE service = :service AND letter_id IS NULL AND action = '{Action.bulk}' AND details ->> 'act' = :act
             ORDER BY id DESC LIMIT 1"""
         values = {"service": service, "act": str(act_id)}
-        return capabilities.has(session, self._audit, "SELECT") and bool(session.scalar(text(query), values))
+        details = session.scalar(text(query), values) if capabilities.has(session, self._audit, "SELECT") else None
+        return {name: bool(details and details.get(name)) for name in FLAGS}
 
     def lease(self, session: Session, service: str) -> list[Leased]:
         """Lease the unsettled operations that no other process holds and that have waited longest."""
@@ -287,6 +293,12 @@ class BulkQueries:
             SELECT letter_id, replays FROM {self.rows} WHERE act_id = :id AND result IS NULL
             ORDER BY letter_id LIMIT :limit"""
         return [(row.letter_id, row.replays) for row in session.execute(text(query), {"id": act_id, "limit": limit})]
+
+    def get_waiting(self, session: Session, act_id: int, letter_id: int) -> int | None:
+        """Return a dead letter's replay count at selection, or None unless the operation has yet to process it."""
+        query = f"SELECT replays FROM {self.rows} WHERE act_id = :act AND letter_id = :letter AND result IS NULL"
+        replays: int | None = session.scalar(text(query), {"act": act_id, "letter": letter_id})
+        return replays
 
     def take(self, session: Session, act_id: int, limit: int) -> Sequence[Row[Any]] | None:
         """Lock and return the next dead letters that can share a transaction, or None if the operation has ended.

@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Any, Literal, TypedDict, Unpack
 from weakref import WeakSet
 
+from harness.arguments.masks import mark_masks
 from harness.arguments.message import job_key
 from harness.core.errors import NoSuchDeadLetter, UsageError
 from harness.core.job_ids import JobId
@@ -60,7 +61,8 @@ class Filters(TypedDict, total=False):
 class DeadLetterInfo:
     """A snapshot of one dead letter. Its fields are columns of `dead_letters`, with their secrets masked.
 
-    `masked_arguments` has a JSON pointer for each masked value in `payload`, such as `/kwargs/token`.
+    `masked_arguments` has a JSON pointer for each masked value in `payload`, such as `/kwargs/token`. Sending
+    such a value to a task raises `UsageError`.
     """
 
     id: int
@@ -160,6 +162,7 @@ class DeadLetterClient:
         to_queue: str | None = None,
         rerun_finished: bool = False,
         no_effect: bool = False,
+        out_of_order: bool = False,
     ) -> Literal["replayed", "resolved"]:
         """Run a dead letter's job again, with the same ID and a full set of attempts.
 
@@ -170,24 +173,26 @@ class DeadLetterClient:
             to_queue: Send it to this queue instead of its own. This also moves a replayed job that still waits.
             rerun_finished: Confirm the replay of a `swallowed` error, whose task returned normally.
             no_effect: State that an `outcome_unknown` or `too_old` job did not take effect. `reason` is the evidence.
+            out_of_order: Let it overtake an earlier `pending_review` dead letter of its ordering key.
 
         Returns:
             "replayed", or "resolved" if its job had already succeeded.
 
         Raises:
             NoSuchDeadLetter: It is unknown or another tenant's.
-            Refused: It is closed, is already being replayed or cannot be replayed. Nothing was changed.
+            Refused: It is closed, already replayed, unconfirmed or cannot be replayed. Nothing was changed.
         """
         note = None if reason is None else read_text(reason, "reason", may_be_empty=True)
         queue = None if to_queue is None else read_text(to_queue, "to_queue")
         to = Destination(queue=queue, current_limits=read_flag(current_limits, "current_limits"))
         is_confirmed = read_flag(rerun_finished, "rerun_finished")
         is_stated = read_flag(no_effect, "no_effect")
+        may_overtake = read_flag(out_of_order, "out_of_order")
         with self._open() as scope:
             number = read_letter_id(letter_id)
             queues = DeadLetterReader(scope).find_queues([number], queue)  # a replay closes a tracked task's letter
             result = DeadLetterReview(scope).replay(
-                number, note, to=to, rerun_finished=is_confirmed, no_effect=is_stated
+                number, note, to=to, rerun_finished=is_confirmed, no_effect=is_stated, out_of_order=may_overtake
             )
         if result is not Result.resolved and queues.warning:
             log.warning("%s", queues.warning)
@@ -237,6 +242,7 @@ class DeadLetterClient:
         to_queue: str | None = None,
         rerun_finished: bool = False,
         no_effect: bool = False,
+        out_of_order: bool = False,
     ) -> Literal["replayed", "resolved"]:
         """Like `replay`, without blocking the event loop."""
         return await asyncio.to_thread(
@@ -247,6 +253,7 @@ class DeadLetterClient:
             to_queue=to_queue,
             rerun_finished=rerun_finished,
             no_effect=no_effect,
+            out_of_order=out_of_order,
         )
 
     async def adiscard(self, letter_id: int, *, reason: str) -> Literal["discarded", "resolved"]:
@@ -272,11 +279,12 @@ class DeadLetterClient:
         """Mask only what is shown. The message and the earlier failures would take most of a page's time."""
         message = letter.message
         masker = Masker(self._harness, letter.task, letter.payload, message.headers, message.content_type)
+        places = tuple(masker.masked_arguments)
         derived = {
             "queue": message.queue,
             "reason": str(letter.reason),
-            "payload": masker.arguments,
-            "masked_arguments": tuple(masker.masked_arguments),
+            "payload": mark_masks(masker.arguments, set(places)) if places else masker.arguments,
+            "masked_arguments": places,
             "error_message": masker.scrub(letter.error_message),
             "traceback": masker.scrub(letter.traceback),
         }

@@ -33,6 +33,7 @@ from harness.failures.reasons import ADVICE, NOT_EDITABLE, UNBUILT_ADVICE, is_un
 from harness.features.unique.values import EDITED
 from harness.jobs.masking import Masker, without_values
 from harness.maintenance.replay import (
+    check_order,
     check_reason,
     check_unchanged,
     copy_once_fences,
@@ -225,13 +226,14 @@ def edit(
     reason: str,
     *,
     literal: Collection[str] = (),
+    out_of_order: bool = False,
     seen: int | None = None,
     then: Callable[[Session, str], None] | None = None,
 ) -> str:
     """Send an open dead letter as a new job with these arguments, and return the new job's ID.
 
     Values that equal those from `build_form`, including masks, keep their stored value. Any other mask is refused,
-    outside the `literal` places. `seen` and `then` are as for `replay`. Raises InvalidPayload, NotToEdit, another
+    outside the `literal` places. The other keywords are as for `replay`. Raises InvalidPayload, NotToEdit, another
     `Refused` error or DatabaseUnavailable. An error changes nothing.
     """
     reason, store, service = check_reason(reason), harness.store, harness.settings.service
@@ -241,6 +243,8 @@ def edit(
         if locked.done:
             raise NotToEdit(f"The job of dead letter {letter_id} has already succeeded. A replay only closes it.")
         check_unchanged(letter, seen)
+        if not out_of_order:
+            check_order(session, store, letter)
         shown = build_form(harness, letter).values
         arguments = _settle_numbers(harness, letter, arguments)
         arrival = _build_job(harness, letter, arguments, shown, literal)

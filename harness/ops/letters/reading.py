@@ -44,6 +44,7 @@ from harness.runtime import Runtime, is_job
 from harness.store.audit import Action
 from harness.store.dead_letter_search import Filter, Summary
 from harness.store.dead_letters import DeadLetter
+from harness.store.replay_order import ReplayOrder, sort_within_keys
 
 #: Maximum number of rows that a list counts, and the size of the window in which it resolves levels.
 MAX_COUNT = 1000
@@ -291,6 +292,16 @@ class DeadLetterReader(Collaborator):
         t = self.store.dead_letters.table
         if found := self._read_distinct(ids, t.c.id, reason=Reason.swallowed, unresolved=True):
             raise build_not_confirmed(sorted(row.id for row in found))
+
+    def would_overtake(self, ids: Sequence[int]) -> bool:
+        """Return whether a replay of these dead letters would overtake another one of an ordering key."""
+        with self.scope.begin() as session:
+            return bool(self.store.get(ReplayOrder).find_overtaken(session, self.service, ids))
+
+    def sort_for_replay(self, ids: Sequence[int]) -> list[int]:
+        """Return the IDs with those of each ordering key in its order."""
+        with self.scope.begin() as session:
+            return sort_within_keys(ids, self.store.get(ReplayOrder).read_keys(session, self.service, ids))
 
     def get_replay_warning(self, ids: Sequence[int]) -> str:
         """Return a warning if a replay of any of these dead letters may repeat work or leaves a chord failed."""

@@ -61,6 +61,7 @@ class MaintenanceTasks:
         *,
         current_limits: bool = False,
         no_effect: bool = False,
+        out_of_order: bool = False,
     ) -> dict[str, Any]:
         harness = self.harness
         service = self.harness.settings.service
@@ -69,7 +70,9 @@ class MaintenanceTasks:
             _log_queues(harness, ids)
         to = Destination(current_limits=current_limits)
         where = (harness.database, harness.store, service, ids, actor, harness.events)
-        return _with_errors(partial(replay_many, *where, reason=reason, to=to, no_effect=no_effect))
+        return _with_errors(
+            partial(replay_many, *where, reason=reason, to=to, no_effect=no_effect, out_of_order=out_of_order)
+        )
 
     def discard(self, letter_ids: object, reason: str, actor: str) -> dict[str, Any]:
         harness = self.harness

@@ -2329,6 +2329,8 @@ CREATE INDEX dead_letters_error_idx ON core.dead_letters USING btree (service, f
 
 CREATE UNIQUE INDEX dead_letters_open_key ON core.dead_letters USING btree (consumer, job_id) WHERE (resolved_at IS NULL);
 
+CREATE INDEX dead_letters_order_idx ON core.dead_letters USING btree (service, ordering_key, sequence) WHERE ((status = 'pending_review'::text) AND (sequence IS NOT NULL));
+
 CREATE INDEX dead_letters_payload_idx ON core.dead_letters USING gin (payload jsonb_path_ops);
 
 CREATE INDEX dead_letters_prefix_idx ON core.dead_letters USING btree (service, job_id text_pattern_ops);

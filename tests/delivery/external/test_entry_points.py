@@ -99,12 +99,19 @@ def test_filtered_replay_skips_unknown_outcomes(place: Place, shell: Shell) -> N
     assert place.state("a") is FenceState.WAITING
 
 
-def test_dead_letter_explains_what_to_verify(place: Place, shell: Shell) -> None:
-    unknown, other = place.dead("a", reason=Reason.outcome_unknown), place.dead("b")
-    shown = shell("dead-letters", "show", unknown).stdout
-    assert idempotency_key("billing/pay", "a") in shown
-    assert "Look up its idempotency key in the other service." in shown
-    assert "idempotency" not in shell("dead-letters", "show", other).stdout
+def test_dead_letter_names_a_key_only_if_its_handler_can_read_one(place: Place, shell: Shell) -> None:
+    @shell.harness.job(name="charge", shared=False, effects="external", time_limit=30)
+    def charge(job: Job, account: int) -> None: ...
+
+    @shell.harness.job(name="wire", shared=False, effects="external", time_limit=30)
+    def wire(account: int) -> None: ...
+
+    letters = [place.dead("a", task, reason=Reason.outcome_unknown) for task in ("charge", "wire")]
+    with_key, keyless = (shell("dead-letters", "show", letter).stdout for letter in letters)
+    assert idempotency_key("billing/charge", "a") in with_key
+    assert "only if the handler passes job.idempotency_key on" in with_key
+    assert "Look for the call in the other service, by its time and the job's arguments." in keyless
+    assert "idempotency" not in keyless + shell("dead-letters", "show", place.dead("b", "charge")).stdout
 
 
 def test_inbox_shows_claimed_jobs(place: Place, shell: Shell) -> None:

@@ -54,9 +54,9 @@ def test_replay_of_an_external_job_warns_of_the_age_of_its_key(console, place, s
     client = console.client(*Permission)
     for text in (client.get("/dead-letters/1").text, " ".join(shell("dead-letters", "show", 1).stdout.split())):
         assert "first attempted between 2026-03-02 08:00 and 2026-03-02 10:00 UTC" in text
-        assert ("may have forgotten" in text, "take effect twice" in text) == (True, False)
+        assert ("may repeat the call" in text, "take effect twice" in text) == (True, False)
     cause = client.get("/causes/1").text
-    assert ("may have forgotten" in cause, "take effect twice" in cause) == (True, False)
+    assert ("may repeat the call" in cause, "take effect twice" in cause) == (True, False)
 
 
 def test_failed_callback_is_not_described_as_an_external_call(console, place, shell):

@@ -23,7 +23,7 @@ FOR_AN_ITEM = """
 #: For a call of the application or an operator, or when a process starts or stops.
 ON_REQUEST = """
     cancel check_transport check_unserved cli console count_causes end_feed erase measure_queue pause purge
-    record_bulk resume revoke run_scheduled schedule status stop terminate
+    record_bulk replay_order resume revoke run_scheduled schedule status stop terminate
 """
 #: The periodic statements that are left out of the comparison, by a part of their text.
 EXEMPT = {

@@ -305,10 +305,12 @@ def show(dead_letter_id: int, full: bool, reveal: bool, as_json: bool) -> None:
 )
 @click.option("--rerun-finished", is_flag=True, help="Confirm the replay of tasks that swallowed their error.")
 @click.option("--no-effect", is_flag=True, help="State that jobs in doubt did not take effect. --note is the evidence.")
+@click.option("--out-of-order", is_flag=True, help="Let them overtake earlier dead letters of their ordering key.")
 def replay(
     to_task: str | None,
     to_queue: str | None,
     current_limits: bool,
+    out_of_order: bool,
     rate: float | None,
     stop_after: int | None,
     **given: Any,
@@ -332,11 +334,16 @@ def replay(
         if to_task or to_queue:
             raise click.UsageError("--rate and --stop-after cannot be combined with --to-task or --to-queue.")
         given["paced"] = BulkRequest(
-            "replay", given["note"], rate or DEFAULT_RATE, stop_after, current_limits=current_limits
+            "replay",
+            given["note"],
+            rate or DEFAULT_RATE,
+            stop_after,
+            current_limits=current_limits,
+            out_of_order=out_of_order,
         )
     to = current_harness().destination(to_task, to_queue, current_limits=current_limits)
     stated = {name: given[name] for name in ("rerun_finished", "no_effect")}
-    action = partial(DeadLetterReview.replay_many, to=to, in_batches=True, **stated)
+    action = partial(DeadLetterReview.replay_many, to=to, in_batches=True, out_of_order=out_of_order, **stated)
     _bulk("replay", action, skipped_reasons=EXCLUDED_FROM_BULK, to_queue=to_queue, **given)
 
 

@@ -17,6 +17,7 @@ from harness.failures.failure_records import FailureRecord
 from harness.failures.frames import application_frames
 from harness.failures.reasons import (
     AFTER_COMMIT,
+    IF_KEY_WAS_SENT,
     SELDOM_REPLAYED,
     UNBUILT_ADVICE,
     UNSTORABLE_ADVICE,
@@ -64,8 +65,9 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
     is_in_doubt = advice.safe.startswith("Yes") and is_unimportable(dead_letter.task)
     safe = "Unknown, because the job's options cannot be imported here" if is_in_doubt else advice.safe
     lines = [f"{advice.do} Is a replay safe? {safe}"]
-    if dead_letter.reason is Reason.outcome_unknown:
+    if dead_letter.reason is Reason.outcome_unknown and current_harness().may_read_key(dead_letter.task):
         lines += [f"Its idempotency key: {idempotency_key(dead_letter.consumer, dead_letter.job_id)}"]
+        lines += textwrap.wrap(IF_KEY_WAS_SENT, 100)
     one_off = [command(f"replay {dead_letter.id}")] if dead_letter.reason is Reason.timed_out else []
     return [*lines, *textwrap.wrap(advice.more, 100), replay, *one_off, discard]
 

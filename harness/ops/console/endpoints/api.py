@@ -462,7 +462,7 @@ class Replay(Body):
     `to_task` and `to_queue` redirect the job, and require `edit`. `rerun_finished` confirms the replay of a
     `swallowed` error, whose task returned normally. `no_effect` states that an `outcome_unknown` or `too_old` job did
     not take effect, with `note` as the evidence. `current_limits` clears the stored time limits, so that the worker's
-    own apply.
+    own apply. `out_of_order` lets it overtake an earlier pending dead letter of its ordering key.
     """
 
     note: Text | None = None
@@ -470,6 +470,7 @@ class Replay(Body):
     to_queue: FilledText | None = None
     rerun_finished: bool = False
     no_effect: bool = False
+    out_of_order: bool = False
     current_limits: bool = False
     seen: ReplayCount | None = None
 
@@ -482,6 +483,7 @@ class Edit(Body):
 
     arguments: dict[str, Any]
     literal: list[Text] = []
+    out_of_order: bool = False
     note: FilledText
     seen: ReplayCount | None = None
 
@@ -525,7 +527,15 @@ def edit_dead_letter(
         arguments = parse_json(body)["arguments"]  # in `given`, every number is a float
     except ValueError as error:
         raise InvalidRequest(f"The body is not valid JSON: {error}.") from None
-    call = partial(admin.review.edit, dead_letter_id, arguments, given.note, literal=given.literal, seen=given.seen)
+    call = partial(
+        admin.review.edit,
+        dead_letter_id,
+        arguments,
+        given.note,
+        literal=given.literal,
+        out_of_order=given.out_of_order,
+        seen=given.seen,
+    )
     return execute(call, lambda job_id: {"dead_letter_id": dead_letter_id, "job_id": job_id}, 202)
 
 
@@ -567,6 +577,7 @@ def replay_dead_letter(
         to=to,
         rerun_finished=options.rerun_finished,
         no_effect=options.no_effect,
+        out_of_order=options.out_of_order,
     )
     may_run = STALL_WARNING in admin.letters.get_replay_warning([dead_letter_id])
     warning = {"warning": STALL_WARNING} if may_run else {}

@@ -41,6 +41,7 @@ class Bulk(Body):
     note: Text | None = None
     rerun_finished: bool = False
     no_effect: bool = False
+    out_of_order: bool = False
     current_limits: bool = False
 
 
@@ -55,7 +56,14 @@ def begin_bulk(admin: CurrentAdmin, which: QueryFilter, execute: Idempotent, giv
     action = Permission.discard if given.action == "discard" else Permission.replay
     admin.require(Permission.view, action, Permission.bulk)
     which = replace(which, ids=tuple(given.ids or ()), newest=given.newest)
-    wanted = BulkRequest(str(action), given.note, given.rate, given.stop_after, current_limits=given.current_limits)
+    wanted = BulkRequest(
+        str(action),
+        given.note,
+        given.rate,
+        given.stop_after,
+        current_limits=given.current_limits,
+        out_of_order=given.out_of_order,
+    )
     call = partial(
         admin.bulk.start,
         wanted,

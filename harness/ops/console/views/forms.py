@@ -48,7 +48,7 @@ Form = Mapping[str, str]
 #: Takes the view, the form, and the ID in the path or the selected IDs.
 Handler = Callable[[View, Form, Sequence[int]], str | Notice | Rendering]
 _FIELDS = {"act", "once", "id", "reason", "seen", "newest", "at", "number", "rate", "stop", "until", "kind", "name"}
-_FIELDS |= {"rerun_finished", "current_limits", "to_queue", "stamp"}
+_FIELDS |= {"rerun_finished", "out_of_order", "current_limits", "to_queue", "stamp"}
 _DONE = {"now": "made due now", "postpone": "postponed", "cancel": "cancelled"}
 _NAVIGATION = {"do", "told", "act", "before", "after"}
 #: The query parameters that each page's forms may be posted with.
@@ -126,7 +126,13 @@ def _replay(view: View, form: Form, ids: Sequence[int], *, no_effect: bool = Fal
     is_confirmed = form.get("rerun_finished") == "on"
     return str(
         view.reader.review.replay(
-            ids[0], reason, seen=seen, to=_destination(form), rerun_finished=is_confirmed, no_effect=no_effect
+            ids[0],
+            reason,
+            seen=seen,
+            to=_destination(form),
+            rerun_finished=is_confirmed,
+            no_effect=no_effect,
+            out_of_order=form.get("out_of_order") == "on",
         )
     )
 
@@ -161,7 +167,14 @@ def _review(view: View, form: Form, ids: Sequence[int]) -> Rendering:
 def _change(view: View, form: Form, ids: Sequence[int]) -> str:
     arguments = parse_arguments(view.reader.letters.form(ids[0]), form)
     literal = list_literals(arguments, form)
-    view.reader.review.edit(ids[0], arguments, form.get("reason", ""), literal=literal, seen=_number(form, "seen"))
+    view.reader.review.edit(
+        ids[0],
+        arguments,
+        form.get("reason", ""),
+        literal=literal,
+        out_of_order=form.get("out_of_order") == "on",
+        seen=_number(form, "seen"),
+    )
     return "changed"
 
 
@@ -453,6 +466,7 @@ HANDLERS: dict[str, dict[str, Handler]] = {
         "absent": _replay_without_effect,
         "beside": _replay_with_reason,
         "rerun": _replay,
+        "overtake": _replay,
         "reveal": _reveal,
         "review": _review,
         "change": _change,

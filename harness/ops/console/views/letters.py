@@ -14,6 +14,7 @@ from harness.failures.reasons import (
     ADVICE,
     CHECK_BEFORE_REPLAY,
     EXCLUDED_FROM_BULK,
+    IF_KEY_WAS_SENT,
     NOT_EDITABLE,
     VANISHED,
     WRITES_ONCE,
@@ -552,7 +553,9 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
     summary = summarize_letter(found, atomic=view.reader.harness.is_atomic(row.task))
     failures = found.failures
     queues = _find_queues(view, [] if found.fence == "done" else [row])
-    buttons = get_letter_buttons(view, found, summary.is_safe, is_misrouted=_is_misrouted(queues, {row.reason}))
+    overtakes = bool(row.ordering_key) and found.fence != "done" and view.reader.letters.would_overtake([row.id])
+    is_misrouted = _is_misrouted(queues, {row.reason})
+    buttons = get_letter_buttons(view, found, summary.is_safe, is_misrouted=is_misrouted, overtakes=overtakes)
     retry = RetryReader(view.reader).of_letters({row.id: [row.id]}).get(row.id) if found.in_inbox else None
     model = {
         "letter": row,
@@ -561,8 +564,10 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "error": name_error(row),
         "status": get_letter_status(found, view.clock, behind, cause, retry),
         "summary": summary,
-        "key": get_external_key(found),
+        "key": get_external_key(found) if view.reader.harness.may_read_key(row.task) else None,
+        "key_caveat": IF_KEY_WAS_SENT,
         "in_doubt": row.reason in CHECK_BEFORE_REPLAY and found.fence != "done",
+        "overtakes": overtakes,
         "acts": buttons,
         "do": view.asks(buttons),
         "permission_hint": permission_hint(view, "replay") if row.resolved_at is None else "",
@@ -594,7 +599,9 @@ def _behind(view: View, letter_id: int) -> int:
     return next((key["waiting"] for key in keys if key["letter_id"] == letter_id), 0)
 
 
-def get_letter_buttons(view: View, found: Details, safe: bool, *, is_misrouted: bool = False) -> list[Button]:
+def get_letter_buttons(
+    view: View, found: Details, safe: bool, *, is_misrouted: bool = False, overtakes: bool = False
+) -> list[Button]:
     """Return a dead letter's buttons."""
     row = found.row
     if row.resolved_at is not None or found.in_inbox:
@@ -613,6 +620,8 @@ def get_letter_buttons(view: View, found: Details, safe: bool, *, is_misrouted: 
         buttons.append(Button("beside", "Run it as well…", asks=True))
     elif may(Permission.replay) and row.reason == Reason.swallowed:
         buttons.append(Button("rerun", "Run it again…", asks=True))
+    elif may(Permission.replay) and overtakes:
+        buttons.append(Button("overtake", "Replay out of order…", asks=True))
     elif may(Permission.replay):
         clears_limits = _offer_current_limits(view.reader, {row.reason}, [row.id])
         replay = Button("replay", "Replay", first=safe, fields={"seen": row.replays}, clears_limits=clears_limits)
