@@ -9,7 +9,7 @@ import json
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeGuard, cast
 from weakref import WeakKeyDictionary
 
@@ -55,9 +55,10 @@ if TYPE_CHECKING:
         """A `JobTask`, for the modules that cannot import that class. At run time this is `Task`."""
 
         is_job: ClassVar[bool]
-        refusal: ClassVar[HarnessError | None]
         _options_in_use: ClassVar[tuple[Any, ...]]
 
+        @property
+        def refusal(self) -> HarnessError | None: ...
         @property
         def harness(self) -> Runtime: ...
         @property
@@ -71,6 +72,7 @@ else:
 
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
 HARNESS_CLASS = "harness:Harness"
+_import_once = cache(symbol_by_name)
 #: The apps whose harness `Runtime.of` is creating. It is registered before it has been installed on the app.
 _being_created: set[Celery] = set()
 
@@ -118,7 +120,7 @@ class Runtime:
     @classmethod
     def get_job_options(cls) -> tuple[Any, ...]:
         """Return every `Option` of a job, including those of features. Jobs can be defined before their harness."""
-        return cast(tuple[Any, ...], symbol_by_name(HARNESS_CLASS).get_job_options())
+        return cast(tuple[Any, ...], _import_once(HARNESS_CLASS).get_job_options())
 
     @property
     def job_rows(self) -> tuple[Callable[[Tables], FeatureRows], ...]:

@@ -10,7 +10,7 @@ import click
 from benchmarks.page import Figure
 from benchmarks.recording import Recording, results_option
 from benchmarks.servers import Stage, prepared
-from benchmarks.width import operations, plugin
+from benchmarks.width import imports, operations, plugin
 from benchmarks.width.measure import LARGER, Case, Result, measure
 from tests.rigs.servers import end_on_sigterm
 
@@ -20,7 +20,7 @@ OPERATIONS = {
     "api": operations.list_api_cases,
     "console": operations.list_console_cases,
 }
-INTERFACES = ("worker", *OPERATIONS, "pytest")
+INTERFACES = ("worker", *OPERATIONS, "pytest", "import")
 
 
 def list_cases(stage: Stage, interfaces: Sequence[str], jobs: int) -> Generator[tuple[str, Case]]:
@@ -35,6 +35,8 @@ def list_cases(stage: Stage, interfaces: Sequence[str], jobs: int) -> Generator[
             yield from ((name, case) for name in chosen for case in OPERATIONS[name](sites))
     if "pytest" in interfaces:
         yield from (("pytest", case) for case in plugin.list_cases(stage, jobs // 5))
+    if "import" in interfaces:
+        yield from (("import", case) for case in imports.list_cases(stage, jobs // 2))
 
 
 def describe(interface: str, result: Result) -> Iterator[Figure]:

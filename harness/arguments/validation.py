@@ -72,7 +72,7 @@ class Signature:
         full: All parameters, without the `self` of a bound task.
         sent: The parameters that a message carries.
         injected: The name of each injected parameter, mapped to the key of its value.
-        adapter: The pydantic validator for a whole call.
+        handler: The job's function.
         returns: The return type.
         batch_parameter: The batch parameter, annotated with the type of one item.
         store: Returns the store for `Attached` arguments. None if the handler takes none.
@@ -83,7 +83,7 @@ class Signature:
     full: inspect.Signature
     sent: inspect.Signature
     injected: Mapping[str, str]
-    adapter: Adapter
+    handler: Handler
     returns: Any = Any
     batch_parameter: inspect.Parameter | None = None
     store: Callable[[], ContentStore] | None = None
@@ -91,7 +91,15 @@ class Signature:
     job: str = "a job"
 
     @classmethod
-    def of(
+    def of(cls, handler: Handler, injected: Mapping[type, str], *more: Any, **options: Any) -> Self:
+        """Like `outline`, but also build the validator. Raises SignatureError for a hint that pydantic cannot use."""
+        found = cls.outline(handler, injected, *more, **options)
+        if not hints.has_iterables(found.adapter.core_schema):
+            return found
+        return replace(found, sent=inspect.Signature([*map(_with_reusable_iterables, found.sent.parameters.values())]))
+
+    @classmethod
+    def outline(
         cls,
         handler: Handler,
         injected: Mapping[type, str],
@@ -101,8 +109,9 @@ class Signature:
         *,
         validate: bool = True,
         wrapped: bool = False,
+        job: str = "a job",
     ) -> Self:
-        """Read the signature of a handler.
+        """Read the parameters of a handler, which is cheap. Only the result of `of` may validate a message.
 
         Args:
             handler: The job's function.
@@ -112,9 +121,11 @@ class Signature:
             batch_type: The generic type that marks a batch parameter.
             validate: If false, hints only select the injected and batch parameters.
             wrapped: Whether a base class or decorator runs before the handler.
+            job: The job's name.
 
         Raises:
-            SignatureError: Messages could not be validated, or the handler could not be called.
+            SignatureError: The handler could not be called, or a hint cannot be resolved. If a name is not defined
+                yet, the cause is a NameError.
         """
         if not wrapped:
             _reject_lazy_function(handler)
@@ -141,14 +152,16 @@ class Signature:
             sent = [hints.allow_none_default(hints.allow_sentinels(p)) for p in sent]
         else:
             sent = [p if _has_attached(p.annotation) else p.replace(annotation=Any) for p in sent]
-        adapter = _build_call_adapter(handler, sent)
-        if hints.has_iterables(adapter.core_schema):
-            sent = [_with_reusable_iterables(p) for p in sent]
-            adapter = _build_call_adapter(handler, sent)
         result = _PARAMETER("returns", _PARAMETER.KEYWORD_ONLY, annotation=whole.return_annotation)
         returns = _hint(handler, result, required=False) if validate else Any
         full = inspect.Signature(parameters)
-        return cls(full, inspect.Signature(sent), keys, adapter, returns, batch, wrapped=wrapped and batch is None)
+        is_wrapped = wrapped and batch is None
+        return cls(full, inspect.Signature(sent), keys, handler, returns, batch, wrapped=is_wrapped, job=job)
+
+    @cached_property
+    def adapter(self) -> Adapter:
+        """The pydantic validator for a whole call."""
+        return _build_call_adapter(self.handler, [*self.sent.parameters.values()])
 
     @cached_property
     def adapters(self) -> Mapping[str, Adapter]:
@@ -519,7 +532,7 @@ def _hint(handler: Handler, parameter: inspect.Parameter, required: bool) -> Any
             return Any
         raise SignatureError(
             f"{_name(handler)}: cannot resolve the annotation {parameter.annotation!r} of {parameter.name!r} "
-            f"({error}). Import or define the name at module level, above the job, or set validate=False."
+            f"({error}). Import or define the name at module level, or set validate=False."
         ) from error
 
 

@@ -16,14 +16,19 @@ lazy from harness.jobs.send.send_task import wrap_send_task
 
 #: The app's attribute that lists what its first job installs.
 _WAITING = "harness_on_first_job"
+#: The app's attribute that spares each further job the cost of connecting the signals.
+_ACTIVE = "harness_is_active"
 
 
 def activate(app: Celery) -> None:
     """Enable the canvas patches for `app` and connect the signals that jobs need. Idempotent."""
+    if vars(app).get(_ACTIVE):
+        return
     patches.install(app)
     signals.before_task_publish.connect(correlation.add_header)
     signals.celeryd_init.connect(_create_harness)
     signals.beat_init.connect(_install_beat_ids)
+    vars(app)[_ACTIVE] = True
 
 
 def has_jobs(app: Celery) -> bool:

@@ -1,11 +1,14 @@
-"""Bind a job's class to its app, and check its definition. This happens once, before the job is first used."""
+"""Bind a job's class to its app, and check its definition.
+
+Binding checks the options against an outline of the handler. `complete` builds its validator when the job is first
+used, by which time the types below it in its module exist. A starting worker does that for every job.
+"""
 
 import functools
 import inspect
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any
 
 from celery import Celery, Task
@@ -15,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from harness.arguments.hints import list_caveats, read_signature
 from harness.arguments.validation import Signature
-from harness.core.errors import HarnessError, UsageError
+from harness.core.errors import HarnessError, SignatureError, UsageError
 from harness.core.forks import PerProcess
 from harness.delivery.job import Batch, Job
 from harness.delivery.types import CURRENT_DELIVERY
@@ -59,7 +62,7 @@ def read_class_options(cls: JobClass) -> None:
 def bind_and_check(cls: JobClass, app: Celery, base: JobClass, bind: Callable[[Celery], object]) -> None:
     """Implement `JobTask.bind`. `base` is `JobTask` itself, and `bind` is Celery's method."""
     activate(app)
-    cls.refusal = None
+    cls._refusal = None
     # `register_task` stores a generated name on the instance only.
     name: Any = cls.name or next((name for name, task in app._tasks.items() if type(task) is cls), None)
     cls.name = name
@@ -73,7 +76,7 @@ def bind_and_check(cls: JobClass, app: Celery, base: JobClass, bind: Callable[[C
     except HarnessError as error:
         if app._finalize_mutex._is_owned():
             cls.is_job = True
-            cls.refusal = error
+            cls._refusal = error
             return
         if type(app._tasks.get(cls.name)) is cls:
             del app._tasks[cls.name]  # Celery has registered it already
@@ -98,15 +101,17 @@ def _configure(cls: JobClass, base: JobClass, rebased: bool) -> None:
     values = read_options(cls)
     options = Runtime.get_job_options()
     cls._options_in_use = tuple(option for option in options if option.is_used(values[option.name]))
-    if "_signature_of_handler" in vars(cls) and not rebased:
+    if "_outline" in vars(cls) and not rebased:
         # Finalizing the app binds each task again, and only the configuration can have changed.
-        check_options(cls, cls._signature_of_handler, values)
+        if cls._outline is not None:
+            check_options(cls, cls._outline, values)
         return
-    signature = _read_handler(cls, base, validate=values["validate"])
+    function, reading = _describe_handler(cls, base, validate=values["validate"])
+    outline = _read_outline(function, reading)
+    intercept_decorated(function)
     reject_async_hooks(cls)
-    check_names(cls, base, options, signature)
-    check_options(cls, signature, values)
-    check_transaction_options(cls, signature, atomic=values["atomic"])
+    if outline is not None:
+        _check_definition(cls, base, outline, values)
     if cls.effects == "external" and values["atomic"] and cls.Request == base.Request:
         cls.Request = "harness.worker.request:ExternalRequest"
     own = inspect.getattr_static(cls, "throws")
@@ -117,32 +122,67 @@ def _configure(cls: JobClass, base: JobClass, rebased: bool) -> None:
     # Celery calls an errback with several parameters in-process. With one, it sends a message.
     cls.__header__ = staticmethod(_errback_signature)
     cls._dump_pydantic_arguments = None  # `Signature.write` covers `pydantic=True`
-    cls._signature_of_handler = signature
+    cls._outline = outline
+    cls._signature_of_handler = None
+    cls._read_signature = staticmethod(functools.partial(Signature.of, function, INJECTED, **reading))
     if overrides(cls, "__call__", base) and not hasattr(cls.__call__, "begins_delivery"):
         # A custom `__call__` wraps the handler, inside the transaction.
         cls._call_handler = cls.__call__
         cls.__call__ = _with_delivery(cls.__call__)
 
 
-def _read_handler(cls: JobClass, base: JobClass, *, validate: bool) -> Signature:
+def _describe_handler(cls: JobClass, base: JobClass, *, validate: bool) -> tuple[Any, dict[str, Any]]:
+    """Return the job's function, and the keywords with which `Signature` reads it."""
     function = getattr(cls, "__wrapped__", cls.run)
     declared = inspect.getattr_static(cls, "__wrapped__" if hasattr(cls, "__wrapped__") else "run")
     bound = not isinstance(declared, staticmethod | classmethod)
     check_handler(cls, function, bound)
-    signature = Signature.of(
-        function,
-        INJECTED,
-        bound=bound,
-        objects=(Context, BaseException),
-        batch_type=Batch,
-        validate=validate,
-        wrapped=is_decorated(function) or overrides(cls, "__call__", base),
-    )
+    return function, {
+        "bound": bound,
+        "objects": (Context, BaseException),
+        "batch_type": Batch,
+        "validate": validate,
+        "wrapped": is_decorated(function) or overrides(cls, "__call__", base),
+        "job": cls.name,
+    }
+
+
+def _read_outline(function: Any, reading: Mapping[str, Any]) -> Signature | None:
+    """Return the handler's outline, or None if a hint names something that its module may still define."""
+    try:
+        return Signature.outline(function, INJECTED, **reading)
+    except SignatureError as error:
+        if not isinstance(error.__cause__, NameError):
+            raise
+    return None
+
+
+def _check_definition(cls: JobClass, base: JobClass, signature: Signature, values: Mapping[str, Any]) -> None:
+    check_names(cls, base, Runtime.get_job_options(), signature)
+    check_options(cls, signature, values)
+    check_transaction_options(cls, signature, atomic=values["atomic"])
+
+
+def complete(cls: JobClass, base: JobClass) -> Signature:
+    """Read a bound job's hints in full, and make the checks that have waited for them.
+
+    Raises:
+        HarnessError: The definition is invalid. That is not remembered, since its module may not be fully imported.
+    """
+    signature: Signature = cls._read_signature().with_store(lambda: Runtime.of(cls.app).attachments)
+    if cls._outline is None:
+        _check_definition(cls, base, signature, read_options(cls))
     for model in signature.model_classes:
         for caveat in list_caveats(model):
             warn_once(f"{cls.name}: {caveat}")
-    intercept_decorated(function)
-    return replace(signature, job=cls.name).with_store(lambda: Runtime.of(cls.app).attachments)
+    cls._outline = cls._signature_of_handler = signature
+    return signature
+
+
+def get_sent_parameters(task: Any) -> Mapping[str, inspect.Parameter]:
+    """Return the parameters that a job's messages carry, also before the types in its hints are defined."""
+    outline: Signature | None = task._outline
+    return (read_signature(task.run) if outline is None else outline.sent).parameters
 
 
 class Throws:

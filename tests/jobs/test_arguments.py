@@ -123,7 +123,7 @@ def test_validate_false_still_injects_and_counts_arguments(job):
 
 def test_unusable_hint_names_the_fix(echo):
     with pytest.raises(SignatureError, match="validate=False"):
-        echo(Iterator[int])
+        echo(Iterator[int])([1])
 
 
 def test_bound_task_accepts_only_star_arguments(job):

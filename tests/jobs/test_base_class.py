@@ -319,14 +319,14 @@ def test_bound_job_supports_retry_but_not_replace(app: Celery) -> None:
             bound.apply(args=[how], throw=True)
 
 
-def test_unserializable_hint_is_rejected_at_definition(app: Celery) -> None:
+def test_unserializable_hint_is_rejected_at_first_use(app: Celery) -> None:
     class Opaque:
         pass
 
     def opaque(session: Session, thing: Opaque) -> None: ...
 
     with pytest.raises(SignatureError, match="thing"):
-        Harness.of(app).job(name="opaque", shared=False)(opaque)
+        Harness.of(app).job(name="opaque", shared=False)(opaque).delay(None)
 
 
 def test_delay_rejects_arguments_that_do_not_match_signature(app: Celery, credit: Any) -> None:

@@ -10,7 +10,16 @@ UNVERIFIED = {name for names in OTHER_NAMES.values() for name in names.split()}
 #: The package's own names, which one of its modules uses on an object of another.
 OWN = {
     *("_app_task", "_built", "_call_handler", "_get_live_exchanges", "_options_in_use"),
-    *("_retry_only", "_session", "_signature_of_handler", "_stack", "_subscribers"),
+    *(
+        "_retry_only",
+        "_outline",
+        "_read_signature",
+        "_refusal",
+        "_session",
+        "_signature_of_handler",
+        "_stack",
+        "_subscribers",
+    ),
 }
 
 

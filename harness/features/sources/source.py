@@ -20,6 +20,7 @@ from harness.features.sources.incoming import Incoming, incoming_entry, receive_
 from harness.features.sources.queues import NO_STREAMS, OtherBroker
 from harness.features.sources.readers import Fields
 from harness.features.sources.subscription import Origin, Reader, Source
+from harness.jobs.binding import get_sent_parameters
 from harness.jobs.send.caller import is_async, run_async, run_steps
 from harness.jobs.send.entry import not_a_job
 from harness.jobs.task import JobTask
@@ -198,7 +199,7 @@ def _check_reader(name: str, task: JobTask, reader: Any) -> None:
     arguments = getattr(reader, "arguments", None)
     if not isinstance(arguments, Mapping):
         return
-    parameters = task.signature_of_handler.sent.parameters
+    parameters = get_sent_parameters(task)
     kinds = inspect.Parameter
     named = {n: p for n, p in parameters.items() if p.kind in (kinds.POSITIONAL_OR_KEYWORD, kinds.KEYWORD_ONLY)}
     any_name = any(p.kind is kinds.VAR_KEYWORD for p in parameters.values())

@@ -4,6 +4,7 @@ import math
 from datetime import timedelta
 from typing import Annotated, Any, Literal, get_args
 
+from celery import Task
 from pydantic import AfterValidator, BeforeValidator, NonNegativeFloat, PositiveInt
 
 from harness.arguments.hints import read_signature
@@ -78,7 +79,8 @@ REMEMBER = Option(
 
 def _check_call(is_injected: bool, definition: Definition) -> None:
     """Reject a `__call__` that names an injected parameter, unless the job or a base class has set the option."""
-    classes = [vars(owner) for owner in definition.job.__mro__ if not owner.__module__.startswith("harness.")]
+    owners = [owner for owner in definition.job.__mro__ if not owner.__module__.startswith("harness.")]
+    classes = [vars(owner) for owner in owners if owner is not Task]
     if any("inject_into_call" in attributes for attributes in classes):
         return
     for call in (attributes["__call__"] for attributes in classes if "__call__" in attributes):

@@ -132,10 +132,10 @@ class NewOption(Option):
     def find(self, job: Any) -> Any:
         """Return the job's value, or `UNSET`. Raises `UsageError` if it may be the application's own attribute."""
         cls = job if isinstance(job, type) else type(job)
-        plain = {base for one in cls.__mro__ if is_plain_class(one) for base in one.__mro__}
         owners = [owner for owner in cls.__mro__ if self.name in vars(owner)]
         if not owners:
             return UNSET
+        plain = {base for one in cls.__mro__ if is_plain_class(one) for base in one.__mro__}
         owner = owners[0]
         value = get_declared(owner, self.name)
         if _is_method(owner, self.name) and not vars(owner).get("_decorated"):

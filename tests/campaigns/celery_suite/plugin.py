@@ -42,8 +42,8 @@ class EveryTask(JobTask):
     def bind(cls, app: Celery) -> Celery:
         with app._finalize_mutex:  # as during finalization, an invalid job stays registered and stores its error
             super().bind(app)
-        if cls.refusal is not None:
-            cls.is_job, cls.refusal = False, None
+        if cls.name in app._tasks and app._tasks[cls.name].refusal is not None:
+            cls.is_job, cls._refusal = False, None
             for name in ("Strategy", "Request", "acks_late", "throws", "max_retries"):
                 setattr(cls, name, getattr(Task, name))
         return app

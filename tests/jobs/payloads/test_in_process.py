@@ -196,9 +196,9 @@ def test_sqlmodel_table_warns_and_still_runs(job, caplog):
     def bill(invoice: Invoice, other: Base | None = None):
         return invoice.total
 
-    (warning,) = caplog.messages
-    assert "bill: Invoice is a SQLModel table" in warning
     assert bill.delay({"total": "junk"}).get() == "junk"
+    (warning,) = [each for each in caplog.messages if "SQLModel" in each]
+    assert "bill: Invoice is a SQLModel table" in warning
 
 
 def build_unique_key(task, value):

@@ -90,6 +90,6 @@ def test_width_times_every_interface_and_sorts_the_worst_first():
     run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert run.returncode == 0, run.stderr[-3000:]
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in run.stdout.splitlines() if ": `" in line]
-    assert {row[0].split(":")[0] for row in rows} == {"worker", "python", "cli", "api", "console", "pytest"}
+    assert {row[0].split(":")[0] for row in rows} == {"worker", "python", "cli", "api", "console", "pytest", "import"}
     gaps = [max(float(row[3]) / int(row[4]), *map(float, row[5].replace("-", "0").split(","))) for row in rows]
     assert gaps[0] >= max(gaps) - 0.1
