@@ -5,8 +5,10 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
+from subprocess import TimeoutExpired
 from typing import Any, Literal, Self
 
 from celery import signals
@@ -309,7 +311,8 @@ class Worker:
     ) -> Rehearsal:
         """Run a job or tracked task once for each fault, and check that it always leaves the same result.
 
-        The first call restarts the worker. A dead letter is replayed once, unless its outcome is unknown.
+        The jobs and tracked tasks that it sends get faults too. The first call starts or restarts the worker. A dead
+        letter is replayed once, unless its outcome is unknown.
 
         Args:
             prepare: Commits fresh data, and returns the signature to send. It may be an `async def`.
@@ -328,7 +331,7 @@ class Worker:
         Raises:
             RehearsalFailed: A fault changed the value, or left the job stuck.
             RehearsalError: The test could not show that, for example because a fault did not fire.
-            WorkerFailed: The worker was never started, or has exited.
+            WorkerFailed: The worker did not start, or has exited.
         """
         __tracebackhide__ = True
         script = Script.build(prepare, observe, accept, only, max_faults, overlap)
@@ -343,15 +346,25 @@ class Worker:
 
     def _start_rehearsing(self) -> Path:
         """Restart the worker with the rehearsal's wrappers, which no other test has to put up with."""
-        if self.process is None:
-            raise WorkerFailed("the worker was never started")
         folder = (self.folder / "rehearsal").resolve()
         if _REHEARSAL_VARIABLE not in self._environment or not self.alive:
-            self.stop()
-            folder.mkdir(mode=0o700, exist_ok=True)
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._environment[_REHEARSAL_VARIABLE] = str(folder)
-            self.start()
+            self._restart()
         return folder
+
+    def _restart(self) -> None:
+        """Start a new process while the old one shuts down, which takes about half as long."""
+        if (old := self.process) is None:
+            self.start()
+            return
+        old.signal_and_wait(0.0)
+        try:
+            self.start()
+        finally:
+            with suppress(TimeoutExpired):  # a second SIGTERM could turn its shutdown into a cold one
+                old.wait(15.0)
+            old.kill_all()
 
     def _rows(self, job_id: JobId) -> list[JobRows]:
         with Session(self._engine) as session:
@@ -395,6 +408,8 @@ def main() -> Any:
     from celery.bin.celery import main as celery  # discovers plugin commands, so sys.path must be set first
 
     config["rehearsal"] = os.environ.pop(_REHEARSAL_VARIABLE, None)
+    if config["rehearsal"]:
+        config["settings"]["harness_bundle"] = 1  # a sent job must take the same steps, however many wait with it
     failpoints.install()
     _prepare_process(config)
     BEFORE_IMPORT.append(partial(_prepare_process, config))
@@ -417,7 +432,7 @@ def _prepare_process(config: dict[str, Any]) -> None:
         longest_wait = _LONGEST_WAIT if longest_wait is None else longest_wait
         # In this order, so that Celery's consumer has imported `build_tracer` before that is wrapped.
         Messages(Path(config["rehearsal"])).install()
-        Handlers(Path(config["rehearsal"]), longest_wait).install()
+        Handlers(Path(config["rehearsal"]), longest_wait, is_hurried=longest_wait <= _LONGEST_WAIT).install()
     if longest_wait is not None:
         wrap(retry_decision, "decide", partial(_decide_soon, longest_wait))
     if config["django_databases"]:

@@ -3,8 +3,10 @@
 In the test's process:
 
 - `rehearse` checks two undisturbed runs, and then tries each fault that `faults` derives from their steps.
-- `runs` sends the job, replays its dead letter and observes the result. `backlog` tells it what is still in progress.
-- `report` has the records and their text, and `remedies` the advice.
+- `sent` finds the jobs that those runs have sent, which get faults too.
+- `runs` sends the job, sees its fault through and observes the result. `watched` follows one job to its end and replays
+  its dead letter. `backlog` tells them what is still in progress.
+- `report` has the records and their text, and `remedies` the advice. `direction` tells a loss from a repeat.
 
 In the worker, which `Worker.rehearse` restarts for the purpose:
 

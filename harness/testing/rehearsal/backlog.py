@@ -16,6 +16,7 @@ from harness.testing.rehearsal.journal import (
     Fetched,
     MessageEvent,
     Published,
+    Reached,
     Ready,
     Requeued,
     Resized,
@@ -23,6 +24,7 @@ from harness.testing.rehearsal.journal import (
     Settled,
     WorkerJournal,
 )
+from harness.testing.rehearsal.steps import HandlerStep
 from harness.worker.reporting.runs import RunOutcome
 
 
@@ -40,6 +42,14 @@ class History:
 
     def count(self, kind: type[MessageEvent]) -> int:
         return len(self.select(kind))
+
+    @property
+    def steps(self) -> list[HandlerStep]:
+        """The first pass at each position, in any call of the handler."""
+        steps: dict[object, HandlerStep] = {}
+        for event in self.select(Reached):
+            steps.setdefault(event.step.position, event.step)
+        return [*steps.values()]
 
     def add(self, event: MessageEvent) -> None:
         self.events.append(event)
@@ -79,13 +89,16 @@ class WorkerBacklog:
         self._services = (service, outbox_service(service))
         self._histories: dict[str, History] = defaultdict(History)
         self._ignored: set[str] = set()
+        #: The IDs that had not ended at a call of `forget`.
+        self.leftovers: set[str] = set()
         self.has_spare_process = False
         self.forget()
 
     def forget(self) -> None:
         """Ignore all work that exists by now, even if it is retried later."""
         self.refresh()
-        self._ignored.update(self._histories, (row[0] for row in self._read_inbox()))
+        self.leftovers.update((row[0] for row in self._read_inbox()), (each.id for each in self.list_messages(0.0)))
+        self._ignored.update(self._histories, self.leftovers)
         self._histories.clear()
 
     def refresh(self) -> bool:
@@ -101,11 +114,17 @@ class WorkerBacklog:
                 has_moved |= isinstance(event, Published | Fetched | Requeued)
         return has_moved
 
+    def has_news(self) -> bool:
+        return self._journal.has_new()
+
     def is_ignored(self, job_id: str) -> bool:
         return job_id in self._ignored
 
     def get_history(self, job_id: str) -> History:
         return self._histories[job_id]
+
+    def list_histories(self) -> list[History]:
+        return [*self._histories.values()]
 
     def count_sent(self) -> Counter[str]:
         """Return the number of IDs that were sent for each task."""
@@ -116,14 +135,15 @@ class WorkerBacklog:
     def list_unfinished(self, horizon: float) -> list[Unfinished]:
         """Return what has not ended. Work that is due in more than `horizon` seconds has an excuse."""
         self.refresh()
-        unfinished = self._list_messages(horizon)
+        unfinished = self.list_messages(horizon)
         for job_id, task, queue, due_in in self._read_inbox():
             if job_id not in self._ignored:
                 unfinished.append(Unfinished(job_id, task, queue, self._excuse(queue, due_in, horizon)))
         # A row is deleted only after its message is in the journal, so a second look finds one that has just gone.
-        return unfinished + self._list_messages(horizon) if self.refresh() else unfinished
+        return unfinished + self.list_messages(horizon) if self.refresh() else unfinished
 
-    def _list_messages(self, horizon: float) -> list[Unfinished]:
+    def list_messages(self, horizon: float) -> list[Unfinished]:
+        """Return the part of `list_unfinished` that the journal shows, without a query."""
         unfinished = []
         for job_id, history in self._histories.items():
             received = history.select(Fetched)

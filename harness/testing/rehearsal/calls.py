@@ -60,6 +60,7 @@ class RehearsedCall:
 
     def __init__(self, job_id: str, task: Any, plan: FaultPlan, journal: WorkerJournal) -> None:
         self.job_id = job_id
+        self._task: str = task.name
         self.package: str = task.__module__.partition(".")[0]
         self.transaction = CURRENT.get()
         self.is_in_handler = False
@@ -69,7 +70,7 @@ class RehearsedCall:
         self._journal = journal
         self._passes: Counter[StepPlace] = Counter()
         self._lock = threading.Lock()
-        self._has_injected_error = False
+        self.has_injected_error = False
 
     @classmethod
     def find(cls) -> RehearsedCall | None:
@@ -90,7 +91,7 @@ class RehearsedCall:
         if self._plan.has(Flag.abandoned):
             raise Permanent("The rehearsal has stopped waiting for this job.")
         RehearsedCall.latest = self
-        self._journal.add(Called(self.job_id, os.getpid()))
+        self._journal.add(Called(self.job_id, os.getpid(), self._task))
         self.is_in_handler = True
         has_returned = False
         try:
@@ -98,8 +99,9 @@ class RehearsedCall:
             has_returned = True
         finally:
             self.is_in_handler = False
-            self._journal.add(CallEnded(self.job_id, os.getpid(), has_returned and self._has_injected_error))
+            self._journal.add(CallEnded(self.job_id, os.getpid(), has_returned and self.has_injected_error))
         self._hold_if_due(None)
+        self._is_due(FaultKind.duplicate_after, None)  # tells the test which message to repeat
         if self._is_due(FaultKind.kill_after_handler, None):
             die()
         return result
@@ -167,13 +169,15 @@ class RehearsedCall:
             self._journal.add(Reached(self.job_id, step))
 
     def _note_error(self) -> None:
-        self._has_injected_error = True
+        self.has_injected_error = True
         self._journal.add(Aborted(self.job_id))
 
     def _is_due(self, kind: FaultKind, position: StepPosition | None) -> bool:
         """Return whether to inject the fault now. Of all calls in all processes, only one is told so."""
         fault = self._fault
-        if fault is None or (fault.kind, fault.position) != (kind, position) or not self._plan.set(Flag.fired):
+        if fault is None or (fault.kind, fault.position) != (kind, position):
+            return False
+        if not fault.passed <= self._passes.keys() or not self._plan.claim(fault):
             return False
         self._journal.add(Fired(self.job_id))
         return True
@@ -191,7 +195,7 @@ class RehearsedCall:
         """Wait while the test runs a duplicate or a second job."""
         if self._is_due(FaultKind.duplicate_during, position) or self._is_due(FaultKind.overlap, position):
             while not self._plan.has(Flag.released):
-                time.sleep(0.01)
+                time.sleep(0.005)
 
     def _cut_if_due(self, position: StepPosition, raw: Any) -> None:
         """Shut down the connection's socket, so that the driver raises what it would raise in an outage."""

@@ -2,9 +2,10 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, groupby
 
+from harness.testing.rehearsal.sent import SentJob
 from harness.testing.rehearsal.steps import (
     FaultKind,
     HandlerStep,
@@ -16,7 +17,14 @@ from harness.testing.rehearsal.steps import (
 )
 
 #: The order in which the passes at a place are tried if not all of them can be. The others are left out.
-_ALWAYS, _FIRST, _LAST, _SECOND, _OTHER = range(5)
+#: `_SENT` is for the faults of a sent job that the job under test always gets.
+_ALWAYS, _SENT, _FIRST, _LAST, _SECOND, _OTHER = range(6)
+_KILLS = (
+    FaultKind.kill_in_handler,
+    FaultKind.kill_before_commit,
+    FaultKind.kill_after_commit,
+    FaultKind.kill_after_handler,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +45,24 @@ class Faults:
         self._statements = _group(step for step in steps if not step.position.place.is_commit)
         self._commits = _group(step for step in steps if step.commits)
         overlaps = self._list_overlaps() if overlap else ()
-        # Kills come last, because what one leaves behind, such as a lock, may outlast its run.
         self._candidates = [*self._list_duplicates(), *overlaps, *self._list_errors(), *self._list_kills()]
+        self._sent: dict[str, SentJob] = {}
+
+    def add_sent(self, job: SentJob) -> None:
+        """Add the faults of a sent job, except those that another path of its task has brought."""
+        known = {replace(each.fault, name="") for each in self._candidates}
+        for each in Faults(job.steps, job.form, overlap=False)._candidates:
+            passed = job.passed.get(each.fault.position, frozenset())
+            fault = replace(each.fault, name=f"{job.label}: {each.fault.name}", sent_task=job.task, passed=passed)
+            if replace(fault, name="") not in known:
+                self._sent[fault.name] = job
+                self._candidates.append(_Candidate(fault, max(each.rank, _SENT), f"{each.subject} in {job.label}"))
+        # Kills come last, because what one leaves behind, such as a lock, may outlast its run.
+        self._candidates.sort(key=lambda each: each.fault.kind in _KILLS)
+
+    def get_sent(self, fault: PlannedFault) -> SentJob | None:
+        """Return the sent job from whose steps a fault was derived."""
+        return self._sent.get(fault.name)
 
     @property
     def has_statements(self) -> bool:

@@ -1,4 +1,4 @@
-"""Recognise the calls of the handler under test in a pool process, and the commits that the harness makes for it."""
+"""Recognise the calls of the handlers under test in a pool process, and the commits that the harness makes for them."""
 
 import sys
 from collections.abc import Callable
@@ -9,7 +9,11 @@ from typing import Any
 from celery import Task
 from celery.app import trace
 
+from harness.arguments.message import job_key
 from harness.core import failpoints
+from harness.delivery import retry_decision
+from harness.failures.failure import Failure, Kind
+from harness.failures.policy import Retry
 from harness.jobs.invocation import Invocation
 from harness.runtime import is_job
 from harness.testing.patching import wrap
@@ -17,7 +21,7 @@ from harness.testing.rehearsal.calls import RehearsedCall
 from harness.testing.rehearsal.journal import WorkerJournal
 from harness.testing.rehearsal.places import find_definition, find_lines, follow_handovers
 from harness.testing.rehearsal.statements import note_own_engines, watch_statements
-from harness.testing.rehearsal.steps import FaultPlan
+from harness.testing.rehearsal.steps import CurrentRun, FaultPlan
 from harness.transaction.guesses import Snapshot
 from harness.transaction.transaction import JobTransaction
 
@@ -28,9 +32,11 @@ class Handlers:
     Args:
         folder: The rehearsal's folder.
         longest_wait: The maximum countdown of a plain task's retry, in seconds.
+        is_hurried: Whether to retry at once after an injected fault.
     """
 
-    def __init__(self, folder: Path, longest_wait: float) -> None:
+    def __init__(self, folder: Path, longest_wait: float, *, is_hurried: bool) -> None:
+        self._is_hurried = is_hurried
         self._folder = folder
         self._journal = WorkerJournal(folder)
         self._longest_wait = longest_wait
@@ -44,16 +50,40 @@ class Handlers:
         wrap(trace, "build_tracer", self._build_tracer)
         wrap(Task, "signature_from_request", self._build_retry)
         wrap(failpoints, "watcher", self._note_failpoint)
+        wrap(retry_decision, "decide", self._decide)
 
     def _call(self, task: Any, handler: Callable[[], Any]) -> Any:
         job_id = str(task.request.id)
         plan = FaultPlan(self._folder, task.name, job_id)
-        if RehearsedCall.find() is not None or not plan.exists():  # a handler may call its own task as a function
+        if RehearsedCall.find() is not None:  # a handler may call a task as a function
+            return handler()
+        if not plan.exists() and not self._plan_sent_job(task, plan):
             return handler()
         _watch_libraries()
         return RehearsedCall(job_id, task, plan, self._journal).run(handler)
 
+    def _plan_sent_job(self, task: Any, plan: FaultPlan) -> bool:
+        """Write the plan of a job that the current run has sent. Return False for any other call."""
+        request = task.request
+        if request.id is None or request.is_eager or (run := CurrentRun.read(self._folder)) is None:
+            return False
+        if job_key(str(request.id), b"") in run.leftovers:
+            return False
+        plan.write(run.fault if run.fault is not None and run.fault.sent_task == task.name else None)
+        return True
+
+    def _follows_injected_error(self) -> bool:
+        return RehearsedCall.latest is not None and RehearsedCall.latest.has_injected_error
+
     # Jobs
+
+    def _decide(self, decide: Callable[..., Any], failure: Failure, /, *args: Any) -> Any:
+        """Skip the backoff after an injected fault, which no time has to heal."""
+        decision = decide(failure, *args)
+        is_injected = failure.kind is Kind.crashed or self._follows_injected_error()
+        if self._is_hurried and is_injected and isinstance(decision, Retry) and failure.kind is not Kind.not_ready:
+            return Retry(0.0, decision.spends_attempt)
+        return decision
 
     def _call_job(self, call: Callable[..., Any], invocation: Invocation, /, *args: Any) -> Any:
         return self._call(invocation.task, partial(call, invocation, *args))
@@ -93,7 +123,7 @@ class Handlers:
 
     def _build_retry(self, build: Callable[..., Any], task: Any, /, *args: Any, **options: Any) -> Any:
         if "retries" in options:
-            countdown = options.get("countdown")
+            countdown = 0 if self._is_hurried and self._follows_injected_error() else options.get("countdown")
             options["countdown"] = self._longest_wait if countdown is None else min(countdown, self._longest_wait)
             options["eta"] = None
         return build(task, *args, **options)

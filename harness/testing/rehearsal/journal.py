@@ -6,6 +6,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from harness.testing.rehearsal.steps import HandlerStep, SourceLine, TaskForm
 from harness.worker.reporting.runs import RunOutcome
@@ -51,10 +52,11 @@ class Published(MessageEvent):
 
 @dataclass(frozen=True, slots=True)
 class Fetched(MessageEvent):
-    """The worker has taken a message from the broker."""
+    """The worker has taken a message from the broker. `copy` has the arguments of `Producer.publish` that repeat it."""
 
     task: str
     due: float | None
+    copy: Mapping[str, Any]
 
 
 class Requeued(MessageEvent):
@@ -79,9 +81,10 @@ class Settled(MessageEvent):
 
 @dataclass(frozen=True, slots=True)
 class Called(MessageEvent):
-    """The process `pid` has called the handler under test."""
+    """The process `pid` has called the handler of `task`, for the job under test or one that it has sent."""
 
     pid: int
+    task: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +135,10 @@ class WorkerJournal:
             os.write(descriptor, _LENGTH.pack(len(data)) + data)
         finally:
             os.close(descriptor)
+
+    def has_new(self) -> bool:
+        """Return whether `read_new` has yet to read a part of the file."""
+        return self._path.stat().st_size > self._offset
 
     def read_new(self) -> Iterator[Event]:
         """Yield the events that this object has not yielded before."""

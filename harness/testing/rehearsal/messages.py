@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
+from billiard.util import get_pdeathsig
 from celery.concurrency.prefork import TaskPool
 from celery.worker import state
 from kombu import Message, Producer, Queue
@@ -63,6 +64,18 @@ def _get_id(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> str:
     return str(headers.get("id") or properties.get("correlation_id"))
 
 
+def _copy(message: Message, headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `Producer.publish` for the same message. Its body has been decompressed."""
+    return {
+        "body": message.body if isinstance(message.body, str) else bytes(message.body or b""),
+        "content_type": message.content_type,
+        "content_encoding": message.content_encoding,
+        "headers": {name: value for name, value in headers.items() if name != "compression"},
+        **{name: message.delivery_info.get(name) for name in ("exchange", "routing_key")},
+        **{name: message.properties.get(name) for name in ("correlation_id", "reply_to", "priority")},
+    }
+
+
 def _read_eta(headers: Mapping[str, Any]) -> float | None:
     with suppress(KeyError, TypeError, ValueError):
         return datetime.fromisoformat(headers["eta"]).timestamp()
@@ -88,6 +101,8 @@ class Messages:
         wrap(Producer, "publish", partial(publish, self._journal))
         wrap(Consumer, "create_task_handler", self._create_handler)
         wrap(Message, "reject", self._reject)
+        with suppress(OSError):  # only Linux has it
+            get_pdeathsig()  # or cffi builds a C parser in each process that replaces a killed one
 
     def _create_handler(self, create: Callable[..., Any], consumer: Any, /, *args: Any, **kwargs: Any) -> Any:
         if self._consumer is None:
@@ -111,7 +126,7 @@ class Messages:
     def _receive(self, handle: Callable[[Message], None], message: Message) -> None:
         headers = message.headers if isinstance(message.headers, dict) else {}
         self._unsettled[message] = job_id = _get_id(headers, message.properties)
-        self._journal.add(Fetched(job_id, str(headers.get("task")), _read_eta(headers)))
+        self._journal.add(Fetched(job_id, str(headers.get("task")), _read_eta(headers), _copy(message, headers)))
         handle(message)
 
     def _reject(self, reject: Callable[..., None], message: Message, requeue: bool = False) -> None:

@@ -3,7 +3,7 @@
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -19,9 +19,11 @@ from harness.testing.rehearsal.backlog import Unfinished
 from harness.testing.rehearsal.faults import Faults
 from harness.testing.rehearsal.journal import Called
 from harness.testing.rehearsal.report import Rehearsal, RehearsalError, RehearsalFailed, Trial, Verdict, format_value
-from harness.testing.rehearsal.runs import End, Raised, RehearsedRun, call
+from harness.testing.rehearsal.runs import NEED_TWO_PROCESSES, Raised, RehearsedRun, call
+from harness.testing.rehearsal.sent import find_sent_jobs
 from harness.testing.rehearsal.stage import Stage
 from harness.testing.rehearsal.steps import FaultKind, PlannedFault, TaskForm
+from harness.testing.rehearsal.watched import End
 
 #: A run that overtakes another may take this many times as long as an undisturbed one, and at least these seconds.
 _OVERLAP_FACTOR = 3
@@ -67,6 +69,9 @@ class Rehearser:
     """Performs one rehearsal on a worker that has been started for it."""
 
     _expected: RehearsedRun
+    _faults: Faults
+    #: The observed value before an undisturbed run.
+    _before: Any
 
     def __init__(self, stage: Stage, script: Script) -> None:
         self._stage = stage
@@ -90,6 +95,7 @@ class Rehearser:
             for number, fault in enumerate(faults, 1):
                 show_progress(f" rehearsing {self._task}, fault {number} of {len(faults)}: {fault.name}")
                 trials.append(self._try(fault))
+            self._stage.set_spare_process(False)
         finally:
             show_progress("")
         if self._is_unseen:
@@ -113,6 +119,7 @@ class Rehearser:
 
     def _prepare(self, fault: PlannedFault | None) -> RehearsedRun:
         stage = self._stage
+        stage.set_spare_process(fault is not None and fault.kind in NEED_TWO_PROCESSES)
         signature = call(self._script.prepare)
         _check_signature(signature)
         self._check_task(signature.task)
@@ -148,29 +155,49 @@ class Rehearser:
                 "data, without an ID, a timestamp or an ORM object. Have prepare() create fresh data each time."
             )
         # The first run also fills caches, so only a step that both have taken is sure to recur.
-        recurring = {step.position for step in first.steps} & {step.position for step in second.steps}
-        steps = [step for step in second.steps if step.position in recurring]
-        faults = Faults(steps, second.form, overlap=self._may_overlap(second))
+        first_steps, second_steps = first.job.history.steps, second.job.history.steps
+        recurring = {step.position for step in first_steps} & {step.position for step in second_steps}
+        steps = [step for step in second_steps if step.position in recurring]
+        faults = self._faults = Faults(steps, second.job.form, overlap=self._may_overlap(second))
+        sent = [*find_sent_jobs(first.others, second.others, self._stage.backlog.worker.forms)]
+        for job in sent:
+            faults.add_sent(job)
         if self._script.only:
             return [self._find(faults, name) for name in self._script.only], ["every fault that only= does not name"]
         chosen, left_out = faults.choose(self._script.max_faults)
-        if irregular := len(first.steps) + len(second.steps) - 2 * len(recurring):
+        if irregular := len(first_steps) + len(second_steps) - 2 * len(recurring):
             left_out.append(
                 f"{pluralize(irregular, 'step')} that only one of the undisturbed runs took, as to fill a cache"
             )
-        self._is_unseen = not faults.has_statements and second.form is not TaskForm.one_transaction
+        self._is_unseen = not faults.has_statements and second.job.form is not TaskForm.one_transaction
         if not faults.has_statements and not self._is_unseen:
             left_out.append("errors in statements: the handler sent none through Django or SQLAlchemy")
-        if faults.has_statements and not any(step.commits for step in second.steps):
+        if faults.has_statements and not any(step.commits for step in second_steps):
             left_out.append("faults at commits: the handler made none through Django or SQLAlchemy, and hooks get none")
+        left_out += [
+            f"errors in statements of {job.label}: it sent none through Django or SQLAlchemy"
+            for job in sent
+            if all(step.position.place.is_commit for step in job.steps)
+        ]
+        left_out += self._list_untried(second, {job.task for job in sent})
         left_out += sorted(
-            {f"waiting for {each.task}: {each.excuse or 'it is not ready'}" for each in second.postponed}
+            {f"waiting for {each.task}: {each.excuse or 'it is not ready'}" for each in second.job.postponed}
         )
         return chosen, left_out
 
+    def _list_untried(self, run: RehearsedRun, tried: set[str]) -> Iterator[str]:
+        """Yield a sentence for each task that has run to its end, but gets no faults."""
+        called = {event.task for history in run.others for event in history.select(Called)}
+        for task in sorted(called - tried - {each.task for each in run.job.postponed}):
+            if self._stage.backlog.worker.forms[task] is TaskForm.untracked:
+                yield f"faults in {task}: it is neither a job nor tracked"
+            else:
+                yield f"faults in {task}: it did not succeed in both undisturbed runs"
+
     def _may_overlap(self, run: RehearsedRun) -> bool:
-        if self._script.overlap is not None:
-            return self._script.overlap
+        return self._is_sweep(run) if self._script.overlap is None else self._script.overlap
+
+    def _is_sweep(self, run: RehearsedRun) -> bool:
         return self._task in self._stage.backlog.worker.periodic or not run.has_arguments
 
     @cached_property
@@ -187,15 +214,17 @@ class Rehearser:
 
     def _run_undisturbed(self) -> RehearsedRun:
         run = self._prepare(None)
-        before = run.observe()
+        before = self._before = run.observe()
         began = time.monotonic()
         run.perform()
         # The slower run counts, because the first was on a cold process, as a second job will be.
         self._overlap = max(self._overlap, _OVERLAP_FACTOR * (time.monotonic() - began))
-        if run.end is not End.done:
-            fix = "Pass a larger seconds= if it is slow" if run.end is End.stuck else "prepare() must commit its data"
+        if run.job.end is not End.done:
+            fix = (
+                "Pass a larger seconds= if it is slow" if run.job.end is End.stuck else "prepare() must commit its data"
+            )
             raise RehearsalError(f"Without any fault, {self._task} {run.ending}. It has to succeed. {fix}.")
-        if not run.history.count(Called):
+        if not run.job.history.count(Called):
             raise RehearsalError(
                 f"The handler of {self._task} was not called. Have prepare() return a new job each time, with a "
                 "fresh ID and unique key, and without an expiry. Check the Worker's database_url too."
@@ -204,7 +233,7 @@ class Rehearser:
             raise run.value.error
         if before == run.value and run.value not in self._script.accept:
             unwaited = "".join(
-                f" The rehearsal did not wait for {each.task}: {each.excuse}." for each in run.postponed[:1]
+                f" The rehearsal did not wait for {each.task}: {each.excuse}." for each in run.job.postponed[:1]
             )
             raise RehearsalError(
                 f"{self._task} did not change the observed value, which is {format_value(before)}, so a lost run would "
@@ -230,7 +259,7 @@ class Rehearser:
         remedy = {Verdict.not_fired: remedies.NOT_FIRED, Verdict.stuck: remedies.STUCK}.get(verdict, "")
         ending = run.ending
         if verdict is Verdict.wrong:
-            remedy = remedies.suggest(fault.kind, run, self._expected)
+            remedy = remedies.suggest(fault, run, self._build_baseline(fault, expected))
             if expected != self._expected.value:
                 ending += f". Two runs in a row leave {format_value(expected)}"
         if verdict is not Verdict.right and (waiting := self._list_new_work(run)):
@@ -241,11 +270,18 @@ class Rehearser:
             verdict=verdict,
             value=run.value,
             value_before_replay=run.value_before_replay,
-            was_replayed=run.was_replayed,
+            was_replayed=run.struck.was_replayed,
             ending=ending,
             remedy=remedy,
-            job_id=run.job_id,
+            job_id=run.struck.job_id,
         )
+
+    def _build_baseline(self, fault: PlannedFault, expected: Any) -> remedies.Baseline:
+        usual = self._expected
+        if (sent := self._faults.get_sent(fault)) is not None:
+            return remedies.Baseline(sent.history, usual.sent, self._before, expected, is_sweep=False)
+        is_sweep = self._is_sweep(usual) or bool(self._script.overlap)
+        return remedies.Baseline(usual.job.history, usual.sent, self._before, expected, is_sweep=is_sweep)
 
     def _judge(self, run: RehearsedRun, expected: Any) -> Verdict:
         if not run.has_fired:
@@ -256,13 +292,13 @@ class Rehearser:
             return Verdict.not_verified
         if not isinstance(run.value, Raised) and run.value in (expected, *self._script.accept):
             return Verdict.right
-        is_not_ready = run.end is End.done and any(not each.excuse for each in self._list_new_work(run))
+        is_not_ready = run.struck.end is End.done and any(not each.excuse for each in self._list_new_work(run))
         return Verdict.not_verified if is_not_ready else Verdict.wrong
 
     def _list_new_work(self, run: RehearsedRun) -> list[Unfinished]:
         """Return the work that still waits after this run, but not after an undisturbed one."""
-        usual = {each.task for each in self._expected.postponed}
-        return [each for each in run.postponed if each.task not in usual]
+        usual = {each.task for each in self._expected.job.postponed}
+        return [each for each in run.struck.postponed if each.task not in usual]
 
 
 def _check_signature(signature: Any) -> None:

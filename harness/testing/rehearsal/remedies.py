@@ -2,11 +2,16 @@
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from itertools import dropwhile
+from typing import Any
 
+from harness.testing.rehearsal.backlog import History
+from harness.testing.rehearsal.direction import Direction, find_direction
 from harness.testing.rehearsal.journal import Aborted, CallbackAdded, Called, CallEnded, Fired, MessageEvent, Reached
-from harness.testing.rehearsal.runs import End, RehearsedRun
-from harness.testing.rehearsal.steps import FaultKind, HandlerStep, StepPlace, TaskForm
+from harness.testing.rehearsal.runs import RehearsedRun
+from harness.testing.rehearsal.steps import FaultKind, HandlerStep, PlannedFault, StepPlace, StepPosition, TaskForm
+from harness.testing.rehearsal.watched import End
 
 NOT_FIRED = (
     "The job took another path than in the undisturbed runs. Have prepare() create the same situation each time: "
@@ -64,49 +69,107 @@ _REPEATED_EFFECT = (
     "The handler ran again, and no write was seen to be lost or committed twice. So look for an effect that a rollback "
     'does not undo. Give a call to another service an idempotency key, or declare effects="external".'
 )
+_LOST_EFFECT = (
+    "The interrupted run had committed, and the next run did not do what follows that commit. No write was lost, so "
+    "look for a call to another service. Move the call into a job that this one sends with harness.enqueue(), before "
+    "the commit."
+)
+_LOST_OR_REPEATED_EFFECT = (
+    "The handler ran again, and no write was seen to be lost or committed twice. So look for a call to another "
+    "service. If it was lost, move the call into a job that this one sends with harness.enqueue(), before the commit. "
+    'If it was repeated, give it an idempotency key, or declare effects="external".'
+)
+_ROW_LEFT = (
+    "The handler caught the error and went on without that row. Nothing shows that a later run takes it. If the rows "
+    "are independent, send one job for each row, which has its own retries and dead letter: see howto/sweeps.md. "
+    "Otherwise let the error propagate. If the next run does take the row, have observe() also count the rows that "
+    "are due, and list that value in accept=."
+)
+_SWEEP = "If it loops over independent rows, first send one job for each row: see howto/sweeps.md. Otherwise: "
 
 
-def suggest(kind: FaultKind, run: RehearsedRun, undisturbed: RehearsedRun) -> str:
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """What is known of the struck job from an undisturbed run.
+
+    Attributes:
+        history: Its events.
+        sent: The number of IDs that the run has sent for each task.
+        before: The observed value before the run.
+        expected: The right value after it.
+        is_sweep: Whether the job finds its own work, so that two of its runs may overlap.
+    """
+
+    history: History
+    sent: Counter[str]
+    before: Any
+    expected: Any
+    is_sweep: bool
+
+    def is_in_a_loop(self, position: StepPosition | None) -> bool:
+        if position is None or not position.place.lines:
+            return False
+        return any(step.position == (position.place, 2) for step in self.history.steps)
+
+
+def suggest(fault: PlannedFault, run: RehearsedRun, usual: Baseline) -> str:
     """Return the likely remedy for a wrong value, or an empty string."""
-    history = run.history
+    job = run.struck
+    if job.end is End.done and any(event.caught_error for event in job.history.select(CallEnded)[-1:]):
+        return _ROW_LEFT if usual.is_sweep or usual.is_in_a_loop(fault.position) else _CAUGHT
+    remedy = _explain(fault.kind, run, usual)
+    return _SWEEP + remedy if remedy and usual.is_sweep else remedy
+
+
+def _explain(kind: FaultKind, run: RehearsedRun, usual: Baseline) -> str:
+    job = run.struck
+    history = job.history
     if kind is FaultKind.overlap:
         return _OVERLAP if run.second is not None and run.second.history.count(Called) else ""
     if kind in (FaultKind.duplicate_after, FaultKind.duplicate_during):
         if history.count(Called) == 1:
             return _HOOKS
-        return _NOT_DEDUPLICATED if run.form is TaskForm.tracked else ""
-    if run.end is End.done and any(event.caught_error for event in history.select(CallEnded)[-1:]):
-        return _CAUGHT
+        return _NOT_DEDUPLICATED if job.form is TaskForm.tracked else ""
     after = dropwhile(lambda event: not isinstance(event, Fired), history.events)
     if reruns := [*dropwhile(lambda event: not isinstance(event, Called), after)]:
-        return _explain_rerun(run, reruns, undisturbed) if run.end is End.done else ""
-    if run.form is TaskForm.tracked:
+        return _explain_rerun(run, reruns, usual) if job.end is End.done else ""
+    if job.form is TaskForm.tracked:
         return _NOT_RUN_AGAIN
-    if run.end is not End.done or kind is not FaultKind.kill_after_commit:
+    if job.end is not End.done or kind is not FaultKind.kill_after_commit:
         return ""
     return _AFTER_COMMIT.format(work=_describe_callbacks(history.events) or "the work that follows its commit")
 
 
-def _explain_rerun(run: RehearsedRun, reruns: Sequence[MessageEvent], undisturbed: RehearsedRun) -> str:
+def _explain_rerun(run: RehearsedRun, reruns: Sequence[MessageEvent], usual: Baseline) -> str:
     """Compare the writes and sends of a job that ran more than once with those of an undisturbed run."""
-    has_checkpoints = run.form is TaskForm.one_transaction
-    usual = Counter(
-        step.position.place for step in _list_steps(undisturbed.history.events) if step.is_application_write
-    )
-    committed = Counter(step.position.place for step in _list_committed(run.history.events))
-    if repeated := [place for place in usual if committed[place] > usual[place]]:
+    events = run.struck.history.events
+    interrupted = events[: -len(reruns)]
+    has_checkpoints = run.struck.form is TaskForm.one_transaction
+    writes = Counter(step.position.place for step in _list_steps(usual.history.events) if step.is_application_write)
+    committed = Counter(step.position.place for step in _list_committed(events))
+    if repeated := [place for place in writes if committed[place] > writes[place]]:
         return (_REPEATED_CHECKPOINT if has_checkpoints else _REPEATED_COMMIT).format(write=_describe(repeated[0]))
-    earlier = _list_committed(run.history.events[: -len(reruns)])
+    earlier = _list_committed(interrupted)
     reached = Counter(step.position.place for step in [*earlier, *_list_steps(reruns)] if step.writes)
-    skipped = [_describe(place) for place in usual if reached[place] < usual[place]]
-    if not skipped and (callbacks := _describe_callbacks(run.history.events)) and not _describe_callbacks(reruns):
+    skipped = [_describe(place) for place in writes if reached[place] < writes[place]]
+    if not skipped and (callbacks := _describe_callbacks(events)) and not _describe_callbacks(reruns):
         return _CALLBACK_NOT_REPEATED.format(callbacks=callbacks)
-    skipped += [f"send {task}" for task in undisturbed.sent - run.sent]
+    skipped += [f"send {task}" for task in usual.sent - run.sent]
     if not skipped:
-        return _REPEATED_EFFECT
-    if not _has_committed(run.history.events[: -len(reruns)]):
+        direction = find_direction(usual.before, usual.expected, run.value)
+        return _explain_effect(direction, has_committed=_has_committed(interrupted))
+    if not _has_committed(interrupted):
         return _SKIPPED_WITHOUT_COMMIT.format(write=skipped[0])
     return (_SKIPPED_AFTER_CHECKPOINT if has_checkpoints else _SKIPPED_AFTER_COMMIT).format(write=skipped[0])
+
+
+def _explain_effect(direction: Direction, *, has_committed: bool) -> str:
+    """Explain a wrong value that no write accounts for. A lost call and a repeated one can leave the same steps."""
+    if direction is Direction.lost:
+        return _LOST_EFFECT if has_committed else _SKIPPED_WITHOUT_COMMIT.format(write="one of its calls")
+    if direction is Direction.unknown and has_committed:
+        return _LOST_OR_REPEATED_EFFECT
+    return _REPEATED_EFFECT
 
 
 def _list_steps(events: Iterable[MessageEvent]) -> list[HandlerStep]:

@@ -36,7 +36,7 @@ class Trial:
     """One run of a job with one fault.
 
     Attributes:
-        fault: The fault's name, which `only=` accepts.
+        fault: The fault's name, which `only=` accepts. For a fault in a sent job, it begins with that job's task.
         kind: Its kind.
         verdict: Whether the job has survived it.
         value: What `observe` returned or raised at the end.
@@ -44,7 +44,7 @@ class Trial:
         was_replayed: Whether the job left a dead letter, and that was replayed.
         ending: How the job ended, in words.
         remedy: The likely remedy, if the verdict is `wrong`, `stuck` or `not_fired`, and the run's facts point to one.
-        job_id: The ID under which the job ran, to search the worker's log for.
+        job_id: The ID of the job that got the fault, to search the worker's log for.
     """
 
     fault: str
@@ -86,7 +86,7 @@ class Rehearsal(Sequence[Trial]):
 
     @property
     def lasting_error(self) -> Trial:
-        """The trial of the lasting error. Raises LookupError if that fault was not tried."""
+        """The first trial of a lasting error. Raises LookupError if that fault was not tried."""
         for trial in self.trials:
             if trial.kind is FaultKind.lasting_error:
                 return trial

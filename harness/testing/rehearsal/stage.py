@@ -1,7 +1,7 @@
 """The test's view of a rehearsing worker, and the messages that it sends to that worker."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -25,6 +25,9 @@ from harness.testing.rehearsal.steps import SPARE_PROCESS
 
 #: Seconds for which a job may keep raising `NotReady`, and for which a dead job's followers may wait for it.
 PATIENCE = 3.0
+#: Seconds between two checks of a condition while the worker reports nothing, and between two looks at its journal.
+_POLL = 0.03
+_GLANCE = 0.003
 
 
 class SignatureSender:
@@ -57,8 +60,12 @@ class SignatureSender:
             self.send(signature, job_id)
             return
         body, options = self._published[job_id]
-        with signature.app.producer_or_acquire() as producer:
-            producer.publish(body, **options)
+        self.publish(signature.app, {"body": body, **options})
+
+    def publish(self, app: Any, arguments: Mapping[str, Any]) -> None:
+        """Call `Producer.publish`."""
+        with app.producer_or_acquire() as producer:
+            producer.publish(**arguments)
 
 
 @dataclass(frozen=True)
@@ -90,14 +97,26 @@ class Stage:
             if time.monotonic() > deadline:
                 return False
             self.check_worker()
-            time.sleep(0.02)
+            self._wait_for_news()
+
+    def _wait_for_news(self) -> None:
+        deadline = time.monotonic() + _POLL
+        time.sleep(_GLANCE)
+        while not self.backlog.has_news() and time.monotonic() < deadline:
+            time.sleep(_GLANCE)
+
+    def list_messages(self) -> list[Unfinished]:
+        return self.backlog.list_messages(horizon=self.seconds / 2)
 
     def list_unfinished(self) -> list[Unfinished]:
         return self.backlog.list_unfinished(horizon=self.seconds / 2)
 
     def is_quiet(self) -> bool:
         """Return whether all work has ended that is worth waiting for."""
-        return all(each.excuse or self.is_not_ready(each.id) for each in self.list_unfinished())
+        return self._may_wait(self.list_messages()) and self._may_wait(self.list_unfinished())
+
+    def _may_wait(self, unfinished: list[Unfinished]) -> bool:
+        return all(each.excuse or self.is_not_ready(each.id) for each in unfinished)
 
     def is_not_ready(self, job_id: str) -> bool:
         since = self.backlog.get_history(job_id).not_ready_since

@@ -1,7 +1,10 @@
 """The statements and commits of a handler, the faults at them, and the files in which a test plans those."""
 
 import hashlib
+import os
 import pickle
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path, PurePath
@@ -9,6 +12,7 @@ from typing import NamedTuple
 
 #: While this file exists, the pool has at least two processes.
 SPARE_PROCESS = "spare-process"
+_CURRENT_RUN = "current-run"
 
 
 class TaskForm(StrEnum):
@@ -96,12 +100,20 @@ class PlannedFault:
     kind: FaultKind
     name: str
     position: StepPosition | None = None
+    #: The task of the sent job that it strikes. It is empty for the job under test.
+    sent_task: str = ""
+    #: The places that the job must have passed, which tell the paths of one task's jobs apart.
+    passed: frozenset[StepPlace] = frozenset()
+    #: The name of the plan of the run's first job.
+    run: str = ""
 
 
 class Flag(StrEnum):
     """A fact about a run that one process sets and another reads."""
 
-    #: The fault has struck.
+    #: The fault has struck a job of the run that this job has begun, or may no longer do so.
+    claimed = "claimed"
+    #: The fault has struck this job.
     fired = "fired"
     #: The lasting error is over, or the run that waits for another may continue.
     released = "released"
@@ -113,13 +125,14 @@ class FaultPlan:
     """The fault, if any, for the task `task` with the ID `job_id`."""
 
     def __init__(self, folder: Path, task: str, job_id: str) -> None:
-        self._path = folder / hashlib.sha256(ascii((task, job_id)).encode()).hexdigest()[:32]
+        self.name = hashlib.sha256(ascii((task, job_id)).encode()).hexdigest()[:32]
+        self._path = folder / self.name
 
     def exists(self) -> bool:
         return self._path.exists()
 
     def write(self, fault: PlannedFault | None) -> None:
-        self._path.write_bytes(pickle.dumps(fault))
+        _save(self._path, fault)
 
     def read(self) -> PlannedFault | None:
         fault: PlannedFault | None = pickle.loads(self._path.read_bytes())
@@ -130,8 +143,48 @@ class FaultPlan:
 
     def set(self, flag: Flag) -> bool:
         """Set a flag. Return False if any process has done so before."""
+        return _create(self._path.with_suffix(f".{flag}"))
+
+    def claim(self, fault: PlannedFault) -> bool:
+        """Let the fault strike this job. Return False if it has struck any job of its run, or that run is over."""
+        return _create(self._path.with_name(f"{fault.run}.{Flag.claimed}")) and self.set(Flag.fired)
+
+
+@dataclass(frozen=True, slots=True)
+class CurrentRun:
+    """Tells the worker that a run is in progress. Any job that starts is a part of it, unless it is in `leftovers`."""
+
+    fault: PlannedFault | None
+    #: The keys of the jobs that were still waiting when the run began.
+    leftovers: frozenset[str]
+
+    @staticmethod
+    def read(folder: Path) -> CurrentRun | None:
         try:
-            self._path.with_suffix(f".{flag}").touch(exist_ok=False)
-        except FileExistsError:
-            return False
-        return True
+            run: CurrentRun = pickle.loads((folder / _CURRENT_RUN).read_bytes())
+        except FileNotFoundError:
+            return None
+        return run
+
+    @contextmanager
+    def announced(self, folder: Path) -> Iterator[None]:
+        _save(folder / _CURRENT_RUN, self)
+        try:
+            yield
+        finally:
+            (folder / _CURRENT_RUN).unlink()
+
+
+def _save(path: Path, value: object) -> None:
+    """Write a file that no other process can see half written."""
+    draft = path.with_suffix(f".{os.getpid()}")
+    draft.write_bytes(pickle.dumps(value))
+    draft.replace(path)
+
+
+def _create(path: Path) -> bool:
+    try:
+        path.touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True

@@ -9,9 +9,16 @@ from tests.testing.rehearsal.projects import run_checks
 def test_django_is_rehearsed(tmp_path, database, redis_url, driver, broker):
     selection = ("check_django.py", "--ds", "django_settings")
     output = run_checks(
-        tmp_path, database, redis_url, *selection, app="django_shop.celery", driver=driver, broker=broker
+        tmp_path,
+        database,
+        redis_url,
+        *selection,
+        app="django_shop.celery",
+        driver=driver,
+        broker=broker,
+        is_forked=False,
     )
-    assert "8 passed" in output
+    assert "9 passed" in output
 
 
 @pytest.mark.parametrize(("driver", "broker"), [("asyncpg", None), ("psycopg", "harness://")], ids=["redis", "own"])

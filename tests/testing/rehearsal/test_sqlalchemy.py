@@ -10,7 +10,7 @@ from tests.testing.rehearsal.projects import run_checks
 
 
 def test_default_job_is_rehearsed_and_summarised(tmp_path, database, redis_url):
-    output = run_checks(tmp_path, database, redis_url, "check_forms.py", "-k", "default_job")
+    output = run_checks(tmp_path, database, redis_url, "check_forms.py", "-k", "default_job", is_forked=False)
     assert "shop.charge survived 12 of 12 faults. Its result should be 500." in output
 
 
@@ -21,13 +21,13 @@ def test_each_form_is_rehearsed(tmp_path, database, redis_url, driver, broker):
 
 
 def test_tracked_task_is_rehearsed_on_rabbitmq(tmp_path, database, redis_url, rabbitmq_url):
-    selection = ("check_forms.py", "-k", "tracked_with_once or sent_jobs")
-    assert "2 passed" in run_checks(tmp_path, database, redis_url, *selection, broker=rabbitmq_url)
+    selection = ("check_forms.py", "check_sent.py", "-k", "tracked_with_once or sent_jobs or duplicates_of_a_sent")
+    assert "3 passed" in run_checks(tmp_path, database, redis_url, *selection, broker=rabbitmq_url)
 
 
 def test_spawned_pool_is_rehearsed(tmp_path, database, redis_url):
     selection = ("check_forms.py", "-k", "doubles_its_write")
-    assert "1 passed" in run_checks(tmp_path, database, redis_url, *selection, START_METHOD="spawn")
+    assert "1 passed" in run_checks(tmp_path, database, redis_url, *selection, is_forked=False, START_METHOD="spawn")
 
 
 def test_rehearsal_that_has_tried_nothing_is_an_error(tmp_path, database, redis_url):

@@ -62,6 +62,12 @@ def test_statement_under_async_to_sync_has_the_line_of_its_await(worker):
     assert trial.value == 500
 
 
+def test_async_job_survives_a_lost_connection_in_its_enqueue(worker):
+    fault = f"disconnected at the statement at tasks.py:{tasks.enqueues_async.__wrapped__.__code__.co_firstlineno + 2}"
+    [trial] = worker.rehearse(prepare(tasks.enqueues_async), get_balance, only=fault)
+    assert (trial.value, trial.was_replayed) == (500, False)
+
+
 def test_guarded_job_survives(worker):
     assert len(list_faults(worker.rehearse(prepare(tasks.guarded), get_balance), "kill_after_commit")) == 1
 

@@ -106,10 +106,13 @@ def test_lasting_error_is_bounded(worker):
     assert "once the error was lifted" in trial.ending
 
 
-def test_long_loop_is_left_out(worker):
-    rehearsal = worker.rehearse(lambda: shop.loops.s(create_account(), 10_000), get_balance, max_faults=4, seconds=120)
+@pytest.mark.parametrize(("passes", "left_out"), [(100, "97"), (10_000, "9,997")], ids=["short", "long"])
+def test_loop_is_left_out(worker, passes, left_out):
+    rehearsal = worker.rehearse(lambda: shop.loops.s(create_account(), passes), get_balance, max_faults=4, seconds=120)
     assert len(rehearsal) == 4
-    assert rehearsal.left_out[0].startswith("9,997 faults between the second and the last pass of the statement at")
+    assert rehearsal.left_out[0].startswith(
+        f"{left_out} faults between the second and the last pass of the statement at"
+    )
     assert re.fullmatch(r"10 more, such as 'an error in .*', because max_faults is 4", rehearsal.left_out[1])
 
 

@@ -22,7 +22,7 @@ if "START_METHOD" in os.environ:
 engine = create_engine(make_url(os.environ["DATABASE_URL"]).set(drivername=f"postgresql+{os.environ['DRIVER']}"))
 SessionLocal = sessionmaker(engine)
 cache = Redis.from_url(os.environ["CACHE_URL"])
-app = Celery("shop", broker=os.environ["BROKER_URL"])
+app = Celery("shop", broker=os.environ["BROKER_URL"], include=["senders"])
 app.conf.update(task_default_queue="shop", task_time_limit=300)
 app.conf.beat_schedule = {"interest": {"task": "shop.reads_then_writes", "schedule": 60, "args": [1, 500]}}
 harness = Harness(app, sessions=SessionLocal, track=["shop.tracked_*"])

@@ -63,3 +63,8 @@ def returns_early(account, cents):
         row.save()
         row.status, row.balance = "done", cents
         row.save()
+
+
+@harness.job
+async def enqueues_async(account: int, cents: int) -> None:
+    harness.enqueue(charge_async, account, cents)
