@@ -16,12 +16,12 @@ SessionLocal = async_sessionmaker(engine, expire_on_commit=False)
 app = Celery(
     "billing",
     broker="harness://",  # or the URL of Redis or RabbitMQ
-    include=["billing.payments", "billing.renewals", "billing.webhooks"],
+    include=["billing.payments", "billing.webhooks"],
     changes={
         "task_default_queue": "billing",
         "task_time_limit": 120,
         "beat_schedule": {
-            "renewals": {"task": "billing.renewals.renew_subscriptions", "schedule": 300},
+            "renewals": {"task": "billing.payments.renew_subscriptions", "schedule": 300},
             "pending": {"task": "billing.payments.check_pending_payments", "schedule": crontab(hour=4, minute=0)},
         },
     },

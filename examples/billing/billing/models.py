@@ -30,3 +30,4 @@ class Subscription(Base):
     customer: Mapped[str]
     cents: Mapped[int]
     renews_on: Mapped[date] = mapped_column(index=True)
+    sent_for: Mapped[date | None]  # the period for which a sweep has sent its job

@@ -1,18 +1,21 @@
-"""Make each payment at the provider once."""
+"""Make each payment at the provider once, and request those of the subscriptions that are due."""
 
 from datetime import timedelta
 
-from sqlalchemy import select
+from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.ext.asyncio import AsyncSession
 from tenacity import stop_after_delay
 
 from billing import provider
 from billing.app import harness
-from billing.models import Payment
+from billing.models import Payment, Subscription
 from harness import Job, Permanent, Policy, backoff
 
 FOR_A_DAY = Policy(stop=stop_after_delay(timedelta(days=1)), wait=backoff(base=5, cap=1800), reason="outlast an outage")
+BATCH = 1000
+IS_DUE = Subscription.renews_on <= func.current_date()
+IS_UNSENT = Subscription.sent_for.is_distinct_from(Subscription.renews_on)
 
 
 async def request_payment(
@@ -54,3 +57,23 @@ async def check_pending_payments(session: AsyncSession) -> None:
     """Read each pending payment again, in case its webhook was lost."""
     pending = select(Payment.name).where(Payment.state == "due", Payment.provider_id.is_not(None))
     await harness.enqueue_many(session, [settle_payment.s(name=name) for name in await session.scalars(pending)])
+
+
+@harness.job
+async def renew_subscriptions(session: AsyncSession, after: int = 0) -> None:
+    """Mark the subscriptions that are due, and send a job for each."""
+    unsent = select(Subscription.id).where(IS_DUE, IS_UNSENT, Subscription.id > after).order_by(Subscription.id)
+    ids = (await session.scalars(unsent.limit(BATCH).with_for_update(skip_locked=True))).all()
+    await session.execute(update(Subscription).where(Subscription.id.in_(ids)).values(sent_for=Subscription.renews_on))
+    await harness.enqueue_many(session, [renew.s(id=id) for id in ids])
+    if len(ids) == BATCH:
+        await harness.enqueue(session, renew_subscriptions, after=ids[-1])
+
+
+@harness.job
+async def renew(session: AsyncSession, id: int) -> None:
+    """Request one period's payment. A failure keeps the mark, so no later sweep sends this row again."""
+    await session.execute(update(Subscription).where(Subscription.id == id).values(sent_for=None))  # locks the row
+    if row := await session.scalar(select(Subscription).where(IS_DUE, Subscription.id == id)):
+        await request_payment(session, f"renewal-{id}-{row.renews_on}", row.customer, row.cents)
+        row.renews_on += timedelta(days=30)

@@ -3,12 +3,11 @@
 from datetime import date, timedelta
 
 import pytest
-from sqlalchemy import delete, select, update
+from sqlalchemy import delete, select, text, update
 from sqlalchemy.orm import Session
 
 from billing.models import Payment, Subscription
-from billing.payments import check_pending_payments, settle_payment
-from billing.renewals import renew_subscriptions
+from billing.payments import check_pending_payments, renew_subscriptions, settle_payment
 from harness.testing import Jobs
 from tests.mock_provider import (
     BANK_ACCOUNT,
@@ -270,6 +269,16 @@ def test_two_sweeps_renew_once(harness_jobs: Jobs, harness_session: Session, pro
     harness_jobs.drain()
     assert provider.count("cus_1") == 1
     assert harness_session.scalar(select(Subscription.renews_on)) == date.today() + timedelta(days=28)
+
+
+def test_subscription_that_fails_holds_up_no_other(shop: Shop) -> None:
+    shop.session.execute(text("ALTER TABLE payments ADD CHECK (cents > 0)"))
+    day = date.today() - timedelta(days=2)
+    shop.session.add_all(Subscription(customer=f"cus_{cents}", cents=cents, renews_on=day) for cents in (0, 900))
+    for _ in range(2):
+        shop.jobs.run(renew_subscriptions)
+        shop.jobs.drain()
+    assert (shop.provider.count("cus_900"), len(shop.list_errors())) == (1, 1)
 
 
 def test_declined_renewal_is_paid_once_with_the_new_card(shop: Shop) -> None:

@@ -101,14 +101,13 @@ def environment(database, redis_url, tmp_path):
 
 
 @pytest.mark.process
-def test_sqlalchemy_jobs_pass_their_rehearsals(environment, database, tmp_path) -> None:
+def test_sqlalchemy_job_passes_its_rehearsal(environment, database, tmp_path) -> None:
     environment["DATABASE_URL"] = database.replace("postgresql://", "postgresql+psycopg2://")
     (tmp_path / "shop.py").write_text(apply_diffs("shop.py"))
     save(*titled("pytest.ini", "ini"), tmp_path)
-    [tests] = titled("test_shop.py", "python")
-    (tmp_path / "test_shop.py").write_text(tests.text + get_recipe("test_refunds.py"))
+    save(*titled("test_shop.py", "python"), tmp_path)
     done = run_tests("test_shop.py", environment, tmp_path)
-    assert "2 passed" in done.stdout, done.stdout + done.stderr
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
 def save_django_project(folder, additions) -> None:

@@ -22,6 +22,7 @@ NO_MODULE = (
     DOCS / "howto" / "from-plain-celery.md",
     DOCS / "howto" / "replace.md",
     DOCS / "howto" / "status-row.md",
+    DOCS / "howto" / "sweeps.md",
     *(DOCS / "reference" / "api").iterdir(),
 )
 #: The module from which the guides import the application, as in the tutorial.

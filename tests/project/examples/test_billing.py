@@ -45,6 +45,7 @@ def test_migration_matches_the_models(copy, database):
 @pytest.mark.parametrize(
     ("command", "verdict"),
     [(["mypy", "--follow-imports=silent"], "no issues"), (["pyright", "--pythonpath", sys.executable], "0 errors")],
+    ids=["mypy", "pyright"],
 )
 def test_strict_type_check_passes(copy, command, verdict):
     assert verdict in run(copy, *command, MYPYPATH=str(ROOT))

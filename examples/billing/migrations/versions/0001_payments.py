@@ -24,6 +24,7 @@ def upgrade() -> None:
         sa.Column("customer", sa.String(), nullable=False),
         sa.Column("cents", sa.Integer(), nullable=False),
         sa.Column("renews_on", sa.Date(), nullable=False, index=True),
+        sa.Column("sent_for", sa.Date()),
     )
 
 
