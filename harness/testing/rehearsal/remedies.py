@@ -79,13 +79,16 @@ _LOST_OR_REPEATED_EFFECT = (
     "service. If it was lost, move the call into a job that this one sends with harness.enqueue(), before the commit. "
     'If it was repeated, give it an idempotency key, or declare effects="external".'
 )
+_ONE_JOB_FOR_EACH_ROW = (
+    "send one job for each row: the sweep marks the rows that are due and enqueues their IDs, and each job clears its "
+    "mark, checks that its row is still due and does the work."
+)
 _ROW_LEFT = (
     "The handler caught the error and went on without that row. Nothing shows that a later run takes it. If the rows "
-    "are independent, send one job for each row, which has its own retries and dead letter: see howto/sweeps.md. "
-    "Otherwise let the error propagate. If the next run does take the row, have observe() also count the rows that "
-    "are due, and list that value in accept=."
+    f"are independent, {_ONE_JOB_FOR_EACH_ROW} Otherwise let the error propagate. If the next run does take the row, "
+    "have observe() also count the rows that are due, and list that value in accept=."
 )
-_SWEEP = "If it loops over independent rows, first send one job for each row: see howto/sweeps.md. Otherwise: "
+_SWEEP = f"If the task loops over independent rows, {_ONE_JOB_FOR_EACH_ROW} Otherwise: "
 
 
 @dataclass(frozen=True, slots=True)

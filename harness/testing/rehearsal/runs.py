@@ -21,7 +21,7 @@ from harness.testing.rehearsal.journal import Called, Fetched, Fired, Settled, S
 from harness.testing.rehearsal.report import RehearsalError
 from harness.testing.rehearsal.stage import PATIENCE, Stage
 from harness.testing.rehearsal.steps import CurrentRun, FaultKind, Flag, PlannedFault, TaskForm
-from harness.testing.rehearsal.watched import End, WatchedJob
+from harness.testing.rehearsal.watched import End, RehearsedJob
 
 #: A lasting error ends after this many calls of the handler, if the job is still retrying.
 MOST_LASTING_CALLS = 15
@@ -83,7 +83,7 @@ class RehearsedRun:
         self._sent_task = fault.sent_task if fault else ""
         self.has_arguments = bool(signature.args or signature.kwargs)
         job_id = str(normalize_id(signature.id) or uuid7())  # the application may have stored its own ID
-        self.job = self.struck = WatchedJob(stage, signature.task, job_id, None if self._sent_task else self._kind)
+        self.job = self.struck = RehearsedJob(stage, signature.task, job_id, None if self._sent_task else self._kind)
         if not self.job.is_new:
             raise RehearsalError(
                 f"prepare() returned the job ID {job_id!r} twice, so the second run would be a duplicate. Derive "
@@ -92,7 +92,7 @@ class RehearsedRun:
         self._fault = replace(fault, run=self.job.plan.name) if fault else None
         self.job.plan.write(None if self._sent_task else self._fault)
         self.has_fired = False
-        self.second: WatchedJob | None = None
+        self.second: RehearsedJob | None = None
 
     def observe(self) -> Any:
         try:
@@ -140,7 +140,7 @@ class RehearsedRun:
         """The states in which the job, the struck job and any second job were left."""
         return {job.end for job in self._list_jobs()}
 
-    def _list_jobs(self) -> list[WatchedJob]:
+    def _list_jobs(self) -> list[RehearsedJob]:
         """Return the struck job first, because the others' ends wait for it."""
         return [*dict.fromkeys(filter(None, (self.struck, self.job, self.second)))]
 
@@ -157,7 +157,7 @@ class RehearsedRun:
         if not self.job.plan.set(Flag.claimed):  # no job may get the fault once nobody sees it through
             stage.wait(find)
         if fired := find():
-            self.struck = WatchedJob(stage, self._sent_task, fired[0].id, self._kind)
+            self.struck = RehearsedJob(stage, self._sent_task, fired[0].id, self._kind)
         return bool(fired)
 
     def _see_fault_through(self, overlap: float) -> None:
@@ -224,8 +224,8 @@ class RehearsedRun:
         stage.wait(has_stopped, seconds)
         return True
 
-    def _send_second(self) -> WatchedJob:
-        self.second = WatchedJob(self._stage, self.job.task, str(uuid7()), None)
+    def _send_second(self) -> RehearsedJob:
+        self.second = RehearsedJob(self._stage, self.job.task, str(uuid7()), None)
         self.second.plan.write(None)
         self._stage.sender.send(self._signature.clone().set(task_id=self.second.job_id), self.second.job_id)
         return self.second

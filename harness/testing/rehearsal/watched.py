@@ -35,7 +35,7 @@ class End(Enum):
     stuck = auto()
 
 
-class WatchedJob:
+class RehearsedJob:
     """A job or tracked task with one ID. `kind` is the fault that strikes it.
 
     Attributes:
