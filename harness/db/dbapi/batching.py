@@ -127,6 +127,12 @@ def open_cursor(raw: Any) -> Any:
     return raw.cursor()
 
 
+def skip_to_last_result(cursor: Any) -> None:
+    """Move a cursor to the result of its last statement. psycopg 3 begins with that of the first."""
+    while hasattr(cursor, "pgresult") and cursor.nextset():
+        pass
+
+
 def execute(raw: Any, cursor: Any, statements: Sequence[str], parameters: Any = None) -> list[Any]:
     """Run statements in a transaction on a DBAPI connection, and return the rows of the last one."""
     if isinstance(raw, BatchingConnection):

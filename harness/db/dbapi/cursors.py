@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Iterator
 from functools import cache, lru_cache, partial
+from string.templatelib import Template
 from typing import TYPE_CHECKING, Any, Self
 
 from sqlalchemy import Connection, Engine
@@ -139,10 +140,19 @@ def _as_stream(connection: CursorOwner, execute: Callable[[], Any]) -> Callable[
 
 
 def get_text(query: Any, connection: Any) -> str:
-    """Return the SQL of a string, bytes or composed query."""
+    """Return the SQL of a string, bytes, template or composed query."""
     if isinstance(query, str):
         return query
+    if isinstance(query, Template):
+        return _render(query, unwrap(connection))
     return query.decode(errors="replace") if isinstance(query, bytes) else str(query.as_string(unwrap(connection)))
+
+
+def _render(template: Template, driver: Any) -> str:
+    """Return the SQL that psycopg 3 sends for a template string, with its values as literals."""
+    from psycopg import sql
+
+    return sql.as_string(template, driver if hasattr(driver, "adapters") else None)
 
 
 def describe_call(procname: str, params: Any = None, kparams: Any = None) -> tuple[str, Any]:
@@ -210,7 +220,13 @@ class CursorProxy:
 
     def __iter__(self) -> Iterator[Any]:
         rows: Iterator[Any] = iter(self._wrapped)
-        return rows
+        return self if rows is self._wrapped else rows
+
+    def __next__(self) -> Any:
+        return next(self._wrapped)
+
+    def __repr__(self) -> str:
+        return repr(self._wrapped)
 
     def __enter__(self) -> Self:
         return self
@@ -230,9 +246,16 @@ class CursorProxy:
 
     def execute(self, query: Any, *args: Any, **kwargs: Any) -> Self:
         self._send("execute", query, *args, **kwargs)
-        while hasattr(self._wrapped, "pgresult") and self._wrapped.nextset():
-            pass  # like psycopg2, return the result of the last statement
+        if not self.connection.guard.active:  # the harness's own statements are written for both drivers
+            batching.skip_to_last_result(self._wrapped)
         return self
+
+    def set_result(self, index: int) -> Self:
+        self._wrapped.set_result(index)
+        return self
+
+    def results(self) -> Iterator[Self]:
+        return (self for _ in self._wrapped.results())
 
     def executemany(self, query: Any, *args: Any, **kwargs: Any) -> Any:
         return self._send("executemany", query, *args, **kwargs)
