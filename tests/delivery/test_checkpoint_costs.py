@@ -86,9 +86,10 @@ def test_early_commit_after_checkpoints_removes_the_row(runner, place):
         job.checkpoint(1)
         job.checkpoint(2)
         job.commit()
-        return place.run("SELECT FROM core.inbox")
+        return place.run("SELECT job_id ~ '#callbacks-' FROM core.inbox")
 
-    assert runner.run(handler) == Completed([])
+    assert runner.run(handler) == Completed([(True,)]), "only the claim of the rest of the handler is left"
+    assert place.run("SELECT FROM core.inbox") == []
 
 
 @pytest.mark.parametrize("atomic", [True, False])

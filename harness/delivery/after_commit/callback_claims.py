@@ -1,4 +1,4 @@
-"""Notice that a process has died between a job's commit and the end of its after-commit callbacks.
+"""Notice that a process has died between a job's commit and the end of its callbacks, or of its handler.
 
 A transaction that has callbacks also claims an ID of its own, as a job with `atomic=False` does. The claim is deleted
 after them. If its lease expires instead, the relay sends its message, for which a worker only writes a dead letter.
@@ -8,13 +8,12 @@ import logging
 from dataclasses import replace
 from functools import cache
 
-from sqlalchemy.orm import Session
-
 from harness.arguments.message import job_key
 from harness.db.database import Database
 from harness.db.dbapi.direct import DirectSql
 from harness.db.pooling.shared_connection import SharedConnection
 from harness.delivery.after_commit.callback_failures import write_skipped_callbacks
+from harness.delivery.after_commit.job_connection import commit_between
 from harness.delivery.context import Context
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.protocol import is_abandoned
@@ -25,6 +24,7 @@ from harness.outcomes.outcome import Stale
 from harness.store.fence import FenceState, Key
 from harness.store.leases.holders import Holders
 from harness.store.running.non_atomic_runs import NewFence
+from harness.transaction.transaction import JobTransaction
 
 log = logging.getLogger("harness")
 
@@ -76,15 +76,36 @@ class CallbackClaim:
             log.warning(message, self._context.delivery.key.job_id, type(error).__name__)
         self._renewer.remove(self._number)
 
+    def release_on(self, transaction: JobTransaction) -> None:
+        """Like `release`, on the connection of a job that has just committed a checkpoint."""
+        if not self._is_written:
+            return
+        try:
+            commit_between(transaction, self._delete_rows)
+        except Exception as error:
+            if classify(error).kind is Kind.timed_out:
+                raise
+            self.release()  # the connection has broken, or a callback has left it in another role
+        self._renewer.remove(self._number)
+
+    def abandon(self) -> None:
+        """Let the claim expire, because the process is ending before its work has."""
+        if self._is_written:
+            self._is_written = False
+            self._renewer.remove(self._number)
+
     def _delete(self) -> None:
         with self._context.begin("callbacks_done") as session:
-            _delete_claim(self._context, session, self._key, self._number)
+            self._delete_rows(DirectSql.of(session))
+
+    def _delete_rows(self, sql: DirectSql) -> None:
+        _delete_claim(self._context, sql, self._key, self._number)
 
 
-def _delete_claim(context: Context, session: Session, key: Key, number: int) -> None:
-    context.store.fence.forget(session, key)
-    context.store.inbox.remove(session, key)
-    context.store.holders.release(DirectSql.of(session), number)
+def _delete_claim(context: Context, sql: DirectSql, key: Key, number: int) -> None:
+    context.store.fence.remove(sql, key)
+    context.store.inbox.remove_running(sql, key)
+    context.store.holders.release(sql, number)
 
 
 def settle_expired_claim(context: Context) -> Stale:
@@ -99,7 +120,8 @@ def settle_expired_claim(context: Context) -> Stale:
         row = context.store.inbox.lock(session, delivery.key, delivery.generation or 0)
         is_claimed = fence is not None and fence.state is FenceState.CLAIMED
         if row is not None and (not is_claimed or is_abandoned(context, session, row)):
-            _delete_claim(context, session, delivery.key, row.generation)
+            _delete_claim(context, DirectSql.of(session), delivery.key, row.generation)
             job = replace(delivery.arrival, job_id=job_id, message=message)
             write_skipped_callbacks(context, session, job)
+            log.warning("The work after the commit of job %s was interrupted, which leaves a dead letter.", job_id)
     return Stale()

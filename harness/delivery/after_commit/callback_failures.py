@@ -45,8 +45,9 @@ def record_failure_after_commit(context: Context, error: BaseException, attempt:
 def write_skipped_callbacks(context: Context, session: Session, job: Arrival) -> None:
     """Write the dead letter of a job whose process has died before the end of its callbacks."""
     message = (
-        f"The after-commit callbacks of job {job.job_id} may not have run, nor have sent their tasks: its process was "
-        f"killed or cut off from PostgreSQL. {_COMMITTED} Check their work, and do what is missing by hand."
+        f"The after-commit callbacks of job {job.job_id}, or its code after job.commit(), may not have run, nor have "
+        f"sent their tasks: its process was killed or cut off from PostgreSQL. {_COMMITTED} Check their work, and do "
+        "what is missing by hand."
     )
     failure = Failure(Kind.outcome_unknown, "CallbacksInterrupted", message, fingerprint="callbacks-interrupted")
     _write(context, session, job, failure, attempt=1)

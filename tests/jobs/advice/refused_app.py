@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import tenacity
 import wrapt
@@ -792,6 +793,24 @@ async def raises_after_commit(store, call):
 async def returns_after_commit(store, call):
     await store.add("order")
     await wait(call.job.commit())
+
+
+@job
+async def is_killed_after_commit(store, call):
+    await store.add("order")
+    await wait(call.job.commit())
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@job
+async def is_killed_after_checkpoint(store, call):
+    """The harness's own connections are of no use until the kill."""
+    if call.job.state is None:
+        await with_callback(store, call, lambda key: redis.rpush(f"calls:{key}", "called"))
+        with patch.object(type(harness.database), "begin", lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)):
+            await wait(call.job.checkpoint(1))
+        redis.rpush(f"calls:{store.key}", "continued")
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 async def with_callback(store, call, callback):

@@ -363,6 +363,9 @@ def test_only_a_job_that_was_killed_in_its_callbacks_leaves_a_dead_letter(site):
     site.send("has_slow_callback")
     until(lambda: count_calls(site, "has_slow_callback"))
     assert_done(site, "is_killed_in_callback", ["order"])
+    assert_done(site, "is_killed_after_commit", ["order"])
+    assert "job.commit()" in until(lambda: state.letter("is_killed_after_commit#after-commit"), 90).error_message
+    assert "undecodable" not in site.worker.text()
     letter = until(lambda: state.letter("is_killed_in_callback#after-commit"), 90)
     assert ("may not have run" in letter.error_message, letter.content_type) == (True, "application/json")
     site.deployment.client.set("go:has_slow_callback", 1)
@@ -372,6 +375,13 @@ def test_only_a_job_that_was_killed_in_its_callbacks_leaves_a_dead_letter(site):
         None,
         ["order"],
     )
+
+
+def test_job_that_is_killed_after_the_callbacks_of_a_checkpoint_leaves_no_claim(site):
+    name, state = "is_killed_after_checkpoint", site.deployment.state
+    assert_done(site, name, ["order"])
+    assert site.deployment.client.lrange(f"calls:{name}", 0, -1) == [b"called", b"continued"]
+    assert state.sql("SELECT job_id FROM core.processed_jobs WHERE job_id ^@ :claim", claim=f"{name}#") == []
 
 
 @on("django", "psycopg2", "url")
