@@ -15,8 +15,7 @@ from harness.transaction.transaction import CURRENT
 
 def watch_assignments(report: Callable[[Session, InstanceState[Any]], None]) -> None:
     """Call `report` for a job's assignments to the objects of a session. Call it once."""
-    if (note_modified := getattr(InstanceState, "_modified_event", None)) is None:
-        return
+    note_modified = InstanceState._modified_event
 
     def note_and_report(state: InstanceState[Any], *args: Any, **kwargs: Any) -> None:
         note_modified(state, *args, **kwargs)
@@ -28,8 +27,7 @@ def watch_assignments(report: Callable[[Session, InstanceState[Any]], None]) -> 
 
 def watch_deletions(report: Callable[[Session, InstanceState[Any]], None]) -> None:
     """Call `report` for the objects that a job marks as deleted. Call it once."""
-    if (delete := getattr(Session, "_delete_impl", None)) is None:
-        return
+    delete = Session._delete_impl
 
     def delete_and_report(session: Session, state: InstanceState[Any], *args: Any, **kwargs: Any) -> None:
         delete(session, state, *args, **kwargs)

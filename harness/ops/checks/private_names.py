@@ -54,7 +54,12 @@ PRIVATE_NAMES = {
         "_invalidate_time": "reconnecting in async jobs",
         "_do_return_conn": "the limit on the idle connections of async jobs",
     },
-    "sqlalchemy.orm.session": {"_connections": "detection of changes that a task abandons"},
+    "sqlalchemy.orm.attributes": {"_modified_event": "detection of assignments that a job would lose"},
+    "sqlalchemy.orm.session": {
+        "_connections": "detection of changes that a task abandons",
+        "_delete_impl": "detection of deletions that a job would lose",
+        "_flushing": "detection of a rollback that drops changes",
+    },
     "asyncpg.connection": {"_check_open": "detection of statements after a rollback"},
     "django.db.backends.base.base": {"_commit": "the job's COMMIT", "run_on_commit": "on_commit callbacks"},
     "django.db.backends.utils": {"execute_wrappers": "the checks of a job's statements"},
