@@ -88,6 +88,7 @@ _CHANGES_SESSION = re.compile(
 )
 _WRITES = re.compile(
     rf"{_START}(?:INSERT|UPDATE|DELETE|MERGE|TRUNCATE|CREATE|ALTER|DROP|GRANT|REVOKE|REFRESH|CALL|DO|NOTIFY"
+    r"|REPLACE|UPSERT|RENAME|LOAD\s+(?:DATA|XML)"  # which only other databases have
     r"|COPY\b(?!.*\bTO\s+STDOUT)|WITH\b.*[()]\s*(?:INSERT|UPDATE|DELETE|MERGE))\b",
     _FLAGS,
 )

@@ -145,6 +145,16 @@ PATCHES = (
         "A process that runs jobs. Refusing a thread's writes and sends depends on it",
     ),
     Patch(
+        ["transaction/log_handlers.py"],
+        "`logging.Handler.handle`, to recognise the writes of a log handler",
+        "A process that runs jobs; only observes",
+    ),
+    Patch(
+        ["transaction/emulation/block_callbacks.py"],
+        "The moment of django-lifecycle's `_reset_initial_state` callback, and a model's `_initial_state`",
+        "One job",
+    ),
+    Patch(
         ["jobs/child_processes.py"],
         "`Process.start`, `ProcessPoolExecutor.submit` and the methods of `multiprocessing.Pool`",
         "The process; acts inside a job, and keeps a forked pool's other calls out of it",
@@ -182,7 +192,7 @@ PATCHES = (
 INSPECTIONS = (
     Inspection(["jobs/invocation.py"], "A decorator's closure, to flush inside it"),
     Inspection(
-        ["transaction/guesses/closures.py", "transaction/guesses/references.py"],
+        ["transaction/guesses/closures.py", "transaction/guesses/further.py", "transaction/guesses/references.py"],
         "An after-commit callback's closure and bytecode, and the application's thread-locals, to restore the values "
         "that it uses",
     ),
@@ -273,4 +283,5 @@ OTHER_NAMES = {
     "ddtrace": "_span_aggregator",
     "Django": "_TestState _from_testcase _get_test_db_name _meta _return_value",
     "Sentry": "_breadcrumbs",
+    "django-lifecycle": "_initial_state",
 }

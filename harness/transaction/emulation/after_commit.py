@@ -1,7 +1,7 @@
 """Postpone a session's `after_commit` listeners until the job has committed."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
@@ -10,6 +10,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from harness.transaction.before_commit import is_ours
+from harness.transaction.emulation.queued_work import CommittedQueues
 from harness.transaction.guesses import Snapshot
 
 
@@ -42,7 +43,7 @@ class _DeferredEvent:
     _queue: list[Callable[[], object]]
     _closures: list[Snapshot]
     _on_event: Callable[[Session], None] | None
-    _stored: dict[tuple[int, Any], Any] = field(default_factory=dict)
+    _queues: CommittedQueues = field(default_factory=CommittedQueues)
     #: For each queued event, the `__dict__` of every loaded object and a copy of it.
     _snapshots: deque[list[tuple[Any, Any]]] = field(default_factory=deque)
     _filled: dict[tuple[int, str], Any] = field(default_factory=dict)
@@ -50,12 +51,14 @@ class _DeferredEvent:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._listeners, name)
 
+    def __iter__(self) -> Iterator[Callable[..., object]]:
+        yield from self._listeners
+
     def __call__(self, session: Session) -> None:
         if self._on_event is not None:
             self._on_event(session)
         loaded = []
-        if not all(map(is_ours, self._listeners)):
-            self._keep_collections(session)
+        if has_listeners := not all(map(is_ours, self._listeners)):
             states = session.identity_map.all_states() if session.expire_on_commit else []
             loaded = [(state.dict, dict(state.dict)) for state in states if not state.expired]
         elif not session.info:
@@ -67,25 +70,23 @@ class _DeferredEvent:
         if loaded:
             self._snapshots.append(loaded)
             calls = [self._load, *calls, self._unload]
+        if has_listeners:
+            show = partial(self._queues.show, session, is_first=not self._queues.is_waiting)
+            self._queues.record(session)
+            calls = [show, *calls, self._queues.finish]
         self._queue.extend(calls)
 
     def _bind(self, listener: Callable[..., object], context: Context) -> Callable[..., object]:
         if is_ours(listener):
             return partial(context.run, listener)
         snapshot = Snapshot(listener)
-        snapshot.take(context)
+        snapshot.take(context, self._closures[-1].recorded if self._closures else None)
         self._closures.append(snapshot)
         return snapshot
 
-    def _keep_collections(self, session: Session) -> None:
-        own = vars(Session())
-        for place, skipped in (session.info, {}), (vars(session), own):
-            for key, value in place.items():
-                # A collection that grows over several commits is restored once, or its items would repeat.
-                is_new = self._stored.get((id(place), key)) is not value
-                if is_new and key not in skipped and isinstance(value, list | dict | set):
-                    self._stored[id(place), key] = value
-                    self._queue.append(partial(place.__setitem__, key, value))
+    def note_rollback(self) -> None:
+        """Record that the session has rolled back, and called its listeners for that."""
+        self._queues.note_rollback()
 
     def _load(self) -> None:
         """Fill in expired attributes. The first event includes later ones, whose objects a listener may also hold."""

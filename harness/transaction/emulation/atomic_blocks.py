@@ -1,15 +1,15 @@
 """Let the handler's outermost `atomic()` blocks behave like the transactions that they would be in a plain task."""
 
 from collections.abc import Callable, Iterable
-from contextvars import copy_context
 from typing import Any
 
 from harness.db.dbapi.drivers import TxStatus, get_status
 from harness.db.statements import Traits
+from harness.transaction.emulation.block_callbacks import BlockCallback, commit_callbacks
 from harness.transaction.emulation.local_settings import SettingsScope, SettingsSwitcher, find_changes
 from harness.transaction.emulation.session_state import TenantSettings
 from harness.transaction.guesses import Compared, Recorded, Snapshot
-from harness.transaction.observer import JobObserver, find_caller
+from harness.transaction.observer import JobObserver
 from harness.transaction.transaction import JobTransaction
 
 
@@ -19,8 +19,6 @@ class DjangoObserver(JobObserver):
     def __init__(self, transaction: JobTransaction, is_in_block: Callable[[], bool]) -> None:
         super().__init__(transaction)
         self._is_in_block = is_in_block
-        #: The callbacks of the handler's current outermost block.
-        self._block_snapshots: list[Snapshot] = []
         self._recorded = Recorded()
         self.tenant_settings = TenantSettings()
         self._settings = SettingsSwitcher(transaction.raw.run)
@@ -67,25 +65,17 @@ class DjangoObserver(JobObserver):
         """Do what the commit of one of the handler's outermost blocks would do."""
         self.end_local_settings()
         self.note_commit()
-        context = copy_context()
-        while self._block_snapshots:
-            self._block_snapshots.pop().take(context, self._recorded)
 
-    def record_callback(self, callback: Callable[[], object]) -> Snapshot:
-        """Return a stand-in for an `on_commit` callback, which restores the state that a plain task would see."""
-        snapshot = Snapshot(callback, find_caller())
-        if self._is_in_block():
-            self._block_snapshots.append(snapshot)
-        else:
-            snapshot.take(recorded=self._recorded)
-        return snapshot
+    def commit_callbacks(self, callbacks: Iterable[BlockCallback]) -> None:
+        """Record the state of the `on_commit` callbacks that a plain task would run now."""
+        commit_callbacks(callbacks, self._recorded)
 
     def check_callbacks(self, snapshots: Iterable[Snapshot]) -> None:
         """Fail the job if the state of a callback that is going to run cannot be restored."""
         compared: Compared = {}
         for snapshot in snapshots:
             self._snapshots.append(snapshot)  # a later job in a shared transaction may change more
-            if changed := snapshot.settle(compared):
+            if changed := snapshot.settle(compared, is_final=False):
                 self.report(
                     f"registered an on_commit callback that uses {changed}, and changed it afterwards. In a "
                     "job the callback runs at the end, and would see the new contents. Pass it a copy, as in "

@@ -11,18 +11,21 @@ from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
 from harness.db.dbapi.drivers import TxStatus, get_status
+from harness.db.listeners import add_listener
 from harness.transaction.before_commit import flush_as_commit, flush_inside_wrapper, list_listeners_to_precede_flush
 from harness.transaction.emulation.after_commit import defer_after_commit
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
 from harness.transaction.emulation.loaded_values import LoadedValues, may_hold_objects
+from harness.transaction.emulation.queued_work import list_queued
 from harness.transaction.guesses import note_transaction_use
 from harness.transaction.misuse.routed_writes import list_connections
 from harness.transaction.observer import JobObserver
 from harness.transaction.other_sessions import has_changes, list_changes
 from harness.transaction.proxy import new_savepoint_name
-from harness.transaction.transaction import JobTransaction
+from harness.transaction.transaction import JobTransaction, current_transaction
 
-_ENDINGS = ("commit", "rollback", "close")
+_CLOSINGS = ("close", "reset", "invalidate")
+_ENDINGS = ("commit", "rollback", *_CLOSINGS)
 _ABANDONED = (
     "left changes that it neither committed nor rolled back, which a plain task would discard. With "
     "defer_commits=True, call commit() to keep them or rollback() to drop them."
@@ -58,6 +61,10 @@ class SessionsObserver(JobObserver):
         self._left_open: set[Session] = set()
         #: The sessions' transactions whose flush was left to the application's own commit.
         self._unflushed: set[SessionTransaction | None] = set()
+        #: What each session had queued for its commit listeners when its latest transaction ended.
+        self._queued: dict[Session, set[object]] = {}
+        #: The sessions whose transaction has ended since the job's start or checkpoint.
+        self._ended: set[Session] = set()
         self.loaded = LoadedValues()
         #: Called before the application commits, rolls back or closes a session.
         self.before_ending: Callable[[Session], None] | None = None
@@ -112,6 +119,7 @@ class SessionsObserver(JobObserver):
             self._begun_by_jobs.discard(weakref.ref(session))
         queue = self.transaction.after_commit
         self.sessions[session] = defer_after_commit(session, queue, self._snapshots, self._before_expiry)
+        add_listener(session, "after_rollback", _check_rollback)
         attributes = vars(session)
         for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
             attributes[name] = partial(self._end_session, session, name)
@@ -146,28 +154,39 @@ class SessionsObserver(JobObserver):
 
     def _end_session(self, session: Session, method: str) -> None:
         if not self.state.privileged:
-            note_transaction_use()
+            may_discard = method != "commit" and session.in_transaction()
+            note_transaction_use(discards=may_discard and (has_changes(session) or self._has_written(session)))
             if self.before_ending is not None:
                 self.before_ending(session)
         left_open = session in self._left_open and not self.state.privileged
         if left_open:
             self._left_open.discard(session)
         if self.options.defer_commits:
-            if left_open and method == "close":
+            if left_open and method in _CLOSINGS:
                 self._commit_sessions([session], implicit=True)
-        elif (method == "close" and has_changes(session)) or (method == "rollback" and self._discards(left_open)):
+        elif (method in _CLOSINGS and has_changes(session)) or (method == "rollback" and self._discards(left_open)):
             self.report(DISCARDED)
-        elif method == "rollback" and not self.state.privileged and self._drops_changes(session):
-            self.report(_DROPPED)
         getattr(type(session), method)(session)
-        if method == "close" and not self.state.privileged:
+        if method == "commit":
+            return
+        events: Any = session.dispatch
+        events.after_commit.note_rollback()
+        self._note_ending(session)
+        if method in _CLOSINGS and not self.state.privileged:
             self.restore_returned()
+
+    def check_rollback(self, session: Session) -> None:
+        """Check a rollback of any spelling, while the session still has its changes. A failed flush raises instead."""
+        is_whole = not (session.in_nested_transaction() or session._flushing)
+        if is_whole and not (self.options.defer_commits or self.state.privileged) and self._drops_changes(session):
+            self.report(_DROPPED)
 
     def _drops_changes(self, session: Session) -> bool:
         """Return whether a rollback drops unflushed changes, other than those that a wrapper's failed call has left."""
         return bool(list_changes(session).difference(*(call.left for call in self.transaction.changes.calls)))
 
     def _before_expiry(self, session: Session) -> None:
+        self._note_ending(session)
         # The application's own commit expires objects, as in a plain task.
         if self.state.privileged and session.identity_map:
             self.loaded.save(session)
@@ -187,6 +206,8 @@ class SessionsObserver(JobObserver):
         """Close the sessions, and undo the changes that were made to them."""
         self.adopt_given()
         self.given.clear()
+        self._queued.clear()
+        self._ended.clear()
         self.loaded = LoadedValues()
         sessions, self.sessions = self.sessions, {}
         for session, restore in sessions.items():
@@ -244,7 +265,32 @@ class SessionsObserver(JobObserver):
         if self._foreign_sessions or self._begun_by_jobs:
             super().finish()
 
+    def forget_queued(self) -> None:
+        """Record that the listeners of the job's commit have run, so that only later work needs another call."""
+        self._queued = {session: list_queued(session, with_values=True) for session in self.sessions}
+        self._ended.clear()
+
+    def _note_ending(self, session: Session) -> None:
+        self._queued[session] = list_queued(session, with_values=False)
+        self._ended.add(session)
+
+    def _begin_for_queued(self) -> None:
+        """Give the job something to commit in each session that has work for its listeners, but ran no statement."""
+        sessions = {*self.sessions, *self.given}
+        with suppress(RuntimeError):  # there is no current scope
+            if self._registry is not None and self._registry.has():
+                sessions.add(get_sync_session(self._registry()))
+        for session in sessions:
+            if session.in_transaction():
+                continue
+            queued = list_queued(session, with_values=session not in self._ended)
+            if queued.difference(self._queued.get(session, ())):
+                session.begin()
+
     def settle(self, *, implicit: bool) -> None:
+        is_left_to_handler = implicit and self.options.defer_commits and not self.transaction.injected
+        if not (is_left_to_handler or self.guard.read_only):
+            self._begin_for_queued()
         self._commit_sessions(list(self.sessions), implicit=implicit)
         if implicit and self.state.dirty:  # a connection without a session
             self._report_abandoned()
@@ -290,6 +336,12 @@ class SessionsObserver(JobObserver):
         self.state.savepoints.resolve_provisional()  # or closing the session would release them
         self.state.savepoints.run()
         super()._keep_locks()
+
+
+def _check_rollback(session: Session) -> None:
+    observer = (transaction := current_transaction()) and transaction.observer
+    if isinstance(observer, SessionsObserver) and session in observer.sessions:
+        observer.check_rollback(session)
 
 
 def get_sync_session(session: Any) -> Session:

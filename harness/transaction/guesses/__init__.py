@@ -9,8 +9,8 @@ tasks or cancel those of its clients. Add no module and no case: refuse, and nam
 
 Each guess has an explicit form that makes it unnecessary:
 
-- `Snapshot` (`closures`, `references`, `global_state`) guesses the state that an after-commit callback would have seen.
-  Pass the values to the callback as arguments, or send a job with `enqueue`.
+- `Snapshot` (`closures`, `further`, `thread_locals`, `places`, `references`, `global_state`) guesses the state that an
+  after-commit callback would have seen. Pass the values to the callback as arguments, or send a job with `enqueue`.
 - `SoftLimit` and `run_handler` (`soft_limit`, `clauses`) guess where an async handler can take its soft time limit.
   Catch `SoftTimeLimitExceeded` by name, and clean up in `finally`.
 - `JobTasks` (`tasks`, `ownership`, `restarts`) guesses which leftover asyncio tasks belong to a shared client.
@@ -23,13 +23,16 @@ that only sends jobs needs few of them.
 lazy from harness.transaction.guesses.closures import Compared, Recorded, Snapshot
 lazy from harness.transaction.guesses.ownership import get_package, is_application
 lazy from harness.transaction.guesses.soft_limit import SoftLimit, run_handler
-lazy from harness.transaction.guesses.tasks import AWAIT_RULE, CANCELLED, JobTasks, note_transaction_use
+lazy from harness.transaction.guesses.tasks import AWAIT_RULE, CANCELLED, IS_OUTSIDE, JobTasks, note_transaction_use
+lazy from harness.transaction.guesses.thread_locals import LostThreadLocal
 
 __all__ = [
     "AWAIT_RULE",
     "CANCELLED",
+    "IS_OUTSIDE",
     "Compared",
     "JobTasks",
+    "LostThreadLocal",
     "Recorded",
     "Snapshot",
     "SoftLimit",

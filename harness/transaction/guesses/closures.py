@@ -9,19 +9,33 @@ State that the callback itself updates is left alone, since starting from an ear
 update. So is the private state of a library's objects, such as a pool or a socket.
 """
 
-import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import Context, copy_context
-from functools import lru_cache, partial
+from functools import partial
 from itertools import chain, islice, repeat
-from operator import is_
-from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import FunctionType, MemberDescriptorType, MethodType
 from typing import Any, NamedTuple
 
+from harness.transaction.guesses.further import ALLOWANCE, Further, RecordedGroup, restore_all
 from harness.transaction.guesses.global_state import Globals
+from harness.transaction.guesses.places import (
+    DRAINS,
+    LIBRARIES,
+    MISSING,
+    SAVES,
+    SCALARS,
+    Reassignment,
+    are_identical,
+    equal,
+    is_closeable,
+    keep_saves_current,
+    needs_restoring,
+    read,
+    restore,
+)
 from harness.transaction.guesses.references import (
     ANY_KEY,
     Names,
@@ -32,6 +46,7 @@ from harness.transaction.guesses.references import (
     join_names,
     read_global,
 )
+from harness.transaction.guesses.thread_locals import ReplacedLocals
 
 #: Bounds on the work for each callback: the objects to visit, and the items of a collection to record.
 _MAX_OBJECTS = _MAX_ITEMS = 100
@@ -41,34 +56,18 @@ _CALLABLES = (FunctionType, MethodType, partial)
 _COLLECTIONS = (list, set, dict, tuple, deque)
 _SEQUENCES = (list, set, tuple, deque)
 _VALUES: type = type({}.values())
-_MISSING = object()
 _NO_NAMES = frozenset[str]()
 #: What is known of a callback before any of its code has been read.
 _CALL: Names = frozendict(LOAD_ATTR=frozenset(["__call__"]))
-#: A callback that uses one of these drains a buffer, which the handler is expected to change.
-_DRAINS = frozenset(("clear", "pop", "popleft", "popitem", "remove", "discard"))
-#: A callback that uses one of these writes the fields of a Django model back.
-_SAVES = frozenset(("save", "asave", "bulk_update", "abulk_update", "bulk_create", "abulk_create"))
-_LIBRARIES = ("celery.", "kombu.", "django.db.backends.", "sqlalchemy.", "harness.", "logging")
-_SCALARS = frozenset((str, int, float, bool, bytes, type(None), ModuleType))
 
 #: The name of an object, for messages, and the object.
 _Reference = tuple[str, Any]
 
 
-class _Change(NamedTuple):
-    """A value that the handler has replaced. `place` is a dictionary, a closure's cell or an object with slots."""
-
-    place: Any
-    key: Any
-    old: object
-    new: object
-
-
 class _Differences(NamedTuple):
     """The changes since a recording: the restorable values, and the names of the others."""
 
-    changes: list[_Change]
+    changes: list[Reassignment]
     fields: list[str]
     collections: list[str]
 
@@ -92,7 +91,7 @@ class _Samples:
         """Return a sample of a list, set, tuple or deque."""
         latest = self._latest.get(id(collection))
         is_alike = latest is not None and (latest.name, len(latest.items)) == (name, min(len(collection), _MAX_ITEMS))
-        if latest is not None and is_alike and _are_identical(latest.items, collection):
+        if latest is not None and is_alike and are_identical(latest.items, collection):
             return latest
         items = list(islice(collection, _MAX_ITEMS))
         return self._keep(collection, _Sample(name, items, *_sort_references(zip(repeat(name), items))))
@@ -101,7 +100,7 @@ class _Samples:
         """Return the first items of a dictionary, or an earlier list of the same keys and values."""
         latest = self._latest.get(id(mapping))
         is_alike = latest is not None and (latest.name, len(latest.items)) == ("", len(pairs))
-        if latest is not None and is_alike and _are_identical(chain(*latest.items), chain(*pairs)):
+        if latest is not None and is_alike and are_identical(chain(*latest.items), chain(*pairs)):
             return latest.items
         return self._keep(mapping, _Sample("", pairs, [], [])).items
 
@@ -119,10 +118,11 @@ class _Recording:
     Attributes:
         names: The names that the callback and its helpers use.
         collections: The name, length and first items of each collection.
+        long: The collections that have more items than those.
         fields: The name, place, key and value of each field that the callback reads, and might save if restored.
     """
 
-    __slots__ = ("collections", "fields", "has_models", "names", "samples", "values")
+    __slots__ = ("collections", "fields", "has_models", "long", "names", "samples", "values")
 
     def __init__(self, names: Names, samples: _Samples) -> None:
         self.samples = samples
@@ -130,6 +130,7 @@ class _Recording:
         self.values: list[tuple[Any, dict[Any, object]]] = []
         self.collections: list[tuple[str, Any, int, list[Any]]] = []
         self.fields: list[tuple[str, Any, str, object]] = []
+        self.long: list[Any] = []
         self.has_models = False
 
     def record_next(self, pending: deque[_Reference], visited: dict[int, object]) -> int:
@@ -139,9 +140,11 @@ class _Recording:
             return 0
         visited[id(value)] = value
         kind = type(value)  # not isinstance(), which would evaluate a lazy proxy
+        if kind in _COLLECTIONS and len(value) > _MAX_ITEMS:
+            self.long.append(value)
         if kind in _SEQUENCES:
             sample = self.samples.take(name, value)
-            if not self.names["LOAD_ATTR"] & _DRAINS:
+            if not self.names["LOAD_ATTR"] & DRAINS:
                 self.collections.append((name, value, len(value), sample.items))
             callables, holders = sample.callables, sample.holders
         else:
@@ -153,14 +156,14 @@ class _Recording:
     def compare(self) -> _Differences:
         """Find what the handler has changed since."""
         changes = [
-            _Change(place, key, old, new)
+            Reassignment(place, key, old, new)
             for place, values in self.values
             for key, old in values.items()
-            if (new := _read(place, key)) is not old
+            if (new := read(place, key)) is not old
         ]
         return _Differences(
-            list(filter(_needs_restoring, changes)),
-            [name for name, place, key, old in self.fields if not _equal(place.get(key, old), old)],
+            list(filter(needs_restoring, changes)),
+            [name for name, place, key, old in self.fields if not equal(place.get(key, old), old)],
             [name for name, items, length, sample in self.collections if not _has_only_grown(items, length, sample)],
         )
 
@@ -173,7 +176,7 @@ class _Recording:
             return ("self", value.__self__), (name, value.__func__)
         if issubclass(kind, partial):
             return (("an argument", each) for each in (value.func, *value.args, *value.keywords.values()))
-        if kind.__module__.startswith(_LIBRARIES):
+        if kind.__module__.startswith(LIBRARIES):
             return ()
         if issubclass(kind, _COLLECTIONS):
             return self._record_collection(name, value)
@@ -182,8 +185,8 @@ class _Recording:
     def _record_function(self, function: FunctionType) -> Iterator[_Reference]:
         own = self._read_code(function)
         for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            contents = _read(cell, "cell_contents")
-            if contents is not _MISSING and variable not in self.names.get("STORE_DEREF", ()):
+            contents = read(cell, "cell_contents")
+            if contents is not MISSING and variable not in self.names.get("STORE_DEREF", ()):
                 self.values.append((cell, {"cell_contents": contents}))
                 yield variable, contents
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
@@ -198,27 +201,27 @@ class _Recording:
     def _record_collection(self, name: str, value: Any) -> Iterable[_Reference]:
         is_dict = isinstance(value, dict)
         sample = list(islice(dict.items(value) if is_dict else value, _MAX_ITEMS))
-        if not self.names["LOAD_ATTR"] & _DRAINS:
+        if not self.names["LOAD_ATTR"] & DRAINS:
             is_restorable = is_dict and len(sample) == len(value)
             if is_restorable:
                 assigned = self.names.get("STORE_SUBSCR", ())
                 kept = {key: item for key, item in sample if key not in assigned and ANY_KEY not in assigned}
                 self.values.append((value, kept))
-            pairs = [(key, _MISSING) for key, _ in sample] if is_restorable else sample
+            pairs = [(key, MISSING) for key, _ in sample] if is_restorable else sample
             if is_dict:
                 pairs = self.samples.share_pairs(value, pairs)
             self.collections.append((name, value, len(value), pairs))
         if is_dict:  # a callback that names some of the keys is taken to read only those
             named = [item for key, item in sample if type(key) is str and key in self.names.get("LOAD_CONST", ())]
             sample = named or [item for _, item in sample]
-        return () if _SCALARS.issuperset(map(type, sample)) else zip(repeat(name), sample)
+        return () if SCALARS.issuperset(map(type, sample)) else zip(repeat(name), sample)
 
     def read_methods(self, kind: type) -> dict[str, Any]:
         """Read the code of the methods that the callback may call, and return the class's members by the names used."""
         members = dict[str, Any]()
         while new := self.names["LOAD_ATTR"].difference(members):
             members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
-            for _, method in find_helpers(members[key] for key in new - _SAVES):
+            for _, method in find_helpers(members[key] for key in new - SAVES):
                 self._read_code(method)
         return members
 
@@ -227,13 +230,13 @@ class _Recording:
         used = self.names["LOAD_ATTR"] - self.names.get("STORE_ATTR", _NO_NAMES)
         if not is_application_class(kind):
             used = frozenset(key for key in used if not key.startswith("_"))
-        attributes: Any = _read(value, "__dict__")
+        attributes: Any = read(value, "__dict__")
         attributes = attributes if type(attributes) is dict else {}
         if "_state" in attributes and hasattr(kind, "_meta"):
             attributes = self._record_model(name, attributes, used)
         else:
             self.values.append((attributes, {key: attributes[key] for key in used & attributes.keys()}))
-        slots = {key: _read(value, key) for key in used if type(members[key]) is MemberDescriptorType}
+        slots = {key: read(value, key) for key in used if type(members[key]) is MemberDescriptorType}
         self.values.append((value, slots))
         yield from ((f"{name}.{key}", inner) for key, inner in (attributes | slots).items() if key in used)
 
@@ -242,7 +245,7 @@ class _Recording:
         state = attributes["_state"]
         if state.adding:  # the callback is waiting for its primary key
             return {}
-        if self.names["LOAD_ATTR"] & _SAVES:
+        if self.names["LOAD_ATTR"] & SAVES:
             self.fields += ((f"{name}.{key}", attributes, key, attributes[key]) for key in used & attributes.keys())
             return {}
         self.has_models = True
@@ -273,7 +276,7 @@ class _Contents:
 
     def is_unchanged(self) -> bool:
         """Return whether each object still holds the very same objects."""
-        return list(map(len, self._sized)) == self._lengths and _are_identical(self._list_held(), self._held)
+        return list(map(len, self._sized)) == self._lengths and are_identical(self._list_held(), self._held)
 
     def _add(self, value: Any) -> None:
         kind = type(value)
@@ -283,7 +286,7 @@ class _Contents:
             parts: list[Any] = [dict.keys(value), dict.values(value)] if issubclass(kind, dict) else [value]
             is_short = kind in _COLLECTIONS and len(value) <= _MAX_ITEMS  # a subclass may yield more than its length
             (self._short if is_short else self._long).extend(parts)
-        elif type(attributes := _read(value, "__dict__")) is dict:
+        elif type(attributes := read(value, "__dict__")) is dict:
             self._owners.append(value)
             self._short += [attributes, attributes.values()]
 
@@ -293,7 +296,7 @@ class _Contents:
             map(object.__getattribute__, self._owners, repeat("__dict__")),
             chain.from_iterable(self._short),
             chain.from_iterable(map(islice, self._long, repeat(_MAX_ITEMS))),
-            (_read(place, name) for place, name in self._slots),
+            (read(place, name) for place, name in self._slots),
         )
 
 
@@ -305,22 +308,24 @@ class _Rest:
         self._start = list(pending)
         self._skipped = set(visited)
         self._room = _MAX_OBJECTS - len(visited)
-        self._seen: set[int] = set()
+        self.seen: set[int] = set()
         #: How many of the pending objects the search has reached. More than there were, if it went on to theirs.
         self._steps = 0
         while pending and len(visited) < _MAX_OBJECTS:
-            self._seen.add(id(pending[0][1]))
+            self.seen.add(id(pending[0][1]))
             self._steps += 1
             recording.record_next(pending, visited)
+        #: The objects that the search has found by itself, but not reached.
+        self.left = [value for _, value in islice(pending, max(len(self._start) - self._steps, 0), None)]
         self._is_cut_short = self._steps <= len(self._start) and len(visited) == _MAX_OBJECTS
         if self._is_cut_short:
             del self._start[self._steps :]
         objects = [value for key, value in visited.items() if key not in self._skipped]
-        self._skipped &= self._seen
+        self._skipped &= self.seen
         self.functions = [each for each in objects if type(each) is FunctionType]
         self._contents = None
         if not any(issubclass(type(each), _CALLABLES) for each in objects):
-            read = (each for each in objects if not type(each).__module__.startswith(_LIBRARIES))
+            read = (each for each in objects if not type(each).__module__.startswith(LIBRARIES))
             slots = [
                 (place, key) for place, keys in recording.values for key in keys if not issubclass(type(place), dict)
             ]
@@ -332,12 +337,12 @@ class _Rest:
             return False
         if len(pending) < len(self._start) or (len(pending) > len(self._start) and not self._is_cut_short):
             return False
-        if self._seen.intersection(visited) != self._skipped or not self._starts_with(pending):
+        if self.seen.intersection(visited) != self._skipped or not self._starts_with(pending):
             return False
         return self._contents.is_unchanged()
 
     def _starts_with(self, pending: deque[_Reference]) -> bool:
-        if _are_identical(self._start, pending):  # as they are if they come from a shared sample
+        if are_identical(self._start, pending):  # as they are if they come from a shared sample
             return True
         pairs = zip(self._start, pending, strict=False)
         return all(value is other and name == other_name for (name, value), (other_name, other) in pairs)
@@ -350,6 +355,10 @@ class Recorded:
         #: The latest `_Rest` for each set of names.
         self.rests: dict[Names, _Rest] = {}
         self.samples = _Samples()
+        #: How many more objects the callbacks may record beyond their own, and the latest such recording.
+        self.allowance = ALLOWANCE
+        self.further: Further | None = None
+        self.replaced = ReplacedLocals()
         self._globals = _NO_GLOBALS
 
     def share_globals(self, found: Globals) -> Globals:
@@ -371,7 +380,10 @@ class Snapshot:
         self.callback = callback
         self.where = where
         self._recordings: Sequence[_Recording] = ()
-        self._changes: Sequence[list[_Change]] = ()
+        self._groups: Sequence[RecordedGroup] = ()
+        #: What it shares with the other snapshots of its transaction, once it is taken.
+        self.recorded: Recorded | None = None
+        self._changes: Sequence[list[Reassignment]] = ()
         #: This thread's attributes of each `threading.local`, and a copy of them.
         self._thread_locals: list[tuple[dict[str, Any], dict[str, Any]]] = []
         #: The attributes of those that the callback and its helpers may assign.
@@ -382,31 +394,47 @@ class Snapshot:
 
     def take(self, context: Context | None = None, recorded: Recorded | None = None) -> None:
         """Record the state now, when a plain task would run the callback. Those of one commit share a `context`."""
+        self.recorded = recorded = recorded or Recorded()
         self._recordings, functions = self._record_references(recorded)
-        self._globals = Globals(functions)
-        if recorded is not None:
-            self._globals = recorded.share_globals(self._globals)
+        self._globals = recorded.share_globals(Globals(functions))
         self._context = copy_context() if context is None else context
         self._has_models = any(each.has_models for each in self._recordings)
+        self._has_models |= any(each.is_model for each in self._groups)
         self._record_thread_locals(self._recordings[-1].names)
 
-    def _record_references(self, recorded: Recorded | None) -> tuple[list[_Recording], list[FunctionType]]:
+    def _record_references(self, recorded: Recorded) -> tuple[list[_Recording], list[FunctionType]]:
         """Record the objects that the callback leads to. Also return the functions among them."""
-        own = _Recording(_CALL, recorded.samples if recorded else _Samples())
+        own = _Recording(_CALL, recorded.samples)
         pending: deque[_Reference] = deque([("the callback", self.callback)])
         visited: dict[int, object] = {}
         first_of_many = None
         while pending and len(visited) < _MAX_OBJECTS and pending[0] is not first_of_many:
             appended = own.record_next(pending, visited)
-            if appended >= _MANY and first_of_many is None and recorded is not None:
+            if appended >= _MANY and first_of_many is None:
                 first_of_many = pending[-appended]
         functions = [each for each in visited.values() if type(each) is FunctionType]
-        if recorded is None or not pending or len(visited) == _MAX_OBJECTS:
+        left = [value for _, value in pending] if recorded.allowance > 0 else []
+        if not pending or len(visited) == _MAX_OBJECTS:
+            self._record_further(recorded, [own], left, visited.keys())
             return [own], functions
         rest = recorded.rests.get(own.names)
         if rest is None or not rest.is_same(pending, visited):
             rest = recorded.rests[own.names] = _Rest(_Recording(own.names, own.samples), pending, visited)
+        self._record_further(recorded, [own, rest.recording], left + rest.left, visited.keys() | rest.seen)
         return [own, rest.recording], functions + rest.functions
+
+    def _record_further(
+        self, recorded: Recorded, recordings: list[_Recording], left: list[Any], seen: Collection[int]
+    ) -> None:
+        """Record the objects that the `recordings` had no room for, as far as the transaction's allowance goes."""
+        long = [collection for each in recordings for collection in each.long]
+        if recorded.allowance <= 0 or not (left or long):
+            return
+        further = Further(_Recording(recordings[-1].names, recorded.samples), recorded.allowance, recorded.further)
+        further.record(left, long, seen, skipped_items=_MAX_ITEMS)
+        recorded.allowance = further.allowance
+        recorded.further = further
+        self._groups = further.groups
 
     def _record_thread_locals(self, names: Names) -> None:
         """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
@@ -423,22 +451,27 @@ class Snapshot:
             kinds.append("LOAD_CONST")
         self._assigned = frozenset(name for kind in kinds for name in reader.names.get(kind, ()))
 
-    def settle(self, compared: Compared | None = None) -> str | None:
-        """Find what the handler has changed since. Return the name of something that cannot be restored, if any."""
+    def settle(self, compared: Compared | None = None, *, is_final: bool = True) -> str | None:
+        """Find what the handler has changed since. Return the name of something that cannot be restored, if any.
+
+        Unless this call `is_final`, another follows before the callback runs.
+        """
         compared = {} if compared is None else compared
         own = _compare_all(self._recordings, compared)
         changes = [each.changes for each in own]
+        for group in self._groups if is_final else ():  # which fail no job
+            group.compare()
         for place, values in self._thread_locals:
             keys = (place.keys() | values.keys()) - self._assigned
-            found = (_Change(place, key, _read(values, key), _read(place, key)) for key in keys)
-            changes.append([each for each in found if each.new is not each.old and not _is_closeable(each.old)])
+            found = (Reassignment(place, key, read(values, key), read(place, key)) for key in keys)
+            changes.append([each for each in found if each.new is not each.old and not is_closeable(each.old)])
         self._changes = tuple(filter(None, changes))
         return next(chain(*(each.fields for each in own), *(each.collections for each in own)), None)
 
     def find_changed_global(self, *, by_anyone: bool) -> str | None:
         """Return the name of a global that the callback reads, and that the handler has changed since `take`."""
         for each in self._globals.read:
-            has_changed = not (_equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value))
+            has_changed = not (equal(each.place.get(each.key, each.value), each.value) or is_closeable(each.value))
             is_stale = has_changed and not self._globals.is_assigned_by_callback(each)
             if is_stale and (by_anyone or self._globals.is_changed_by_handler(each)):
                 return each.name
@@ -446,16 +479,21 @@ class Snapshot:
 
     def __call__(self, *args: Any) -> object:
         # Keep the values that an earlier callback has assigned.
-        changes = [change for part in self._changes for change in part if _read(change.place, change.key) is change.new]
-        if not changes:
+        changes = [change for part in self._changes for change in part if read(change.place, change.key) is change.new]
+        further = [group.changes for group in self._groups if group.changes and group.changes.places]
+        if not (changes or further) or self.recorded is None:
             return self._context.run(self.callback, *args)
-        with _restore(changes), _keep_saves_current(changes if self._has_models else []):
-            result = self._context.run(self.callback, *args)
-            for change in changes:
-                is_thread_local = any(change.place is place for place, _ in self._thread_locals)
-                if is_thread_local and _read(change.place, change.key) is not change.old:
-                    _warn_of_replaced_thread_local(change.key)
-            return result
+        local_ids = {id(place) for place, _ in self._thread_locals}
+        local_changes = [each for each in changes if id(each.place) in local_ids] if local_ids else []
+        if local_changes:
+            changes = [each for each in changes if id(each.place) not in local_ids]
+        with (
+            restore(changes),
+            restore_all(further) as restored,
+            keep_saves_current(chain(changes, *(each.split() for each in restored)) if self._has_models else None),
+            self.recorded.replaced.restore(local_changes),
+        ):
+            return self._context.run(self.callback, *args)
 
 
 def _sort_references(references: Iterable[_Reference]) -> tuple[list[_Reference], list[_Reference]]:
@@ -464,18 +502,13 @@ def _sort_references(references: Iterable[_Reference]) -> tuple[list[_Reference]
     holders = []
     for found in references:
         kind = type(found[1])
-        if kind in _SCALARS:
+        if kind in SCALARS:
             continue
         if kind in _CALLABLES:
             callables.append(found)
         elif not issubclass(kind, type):
             holders.append(found)
     return callables, holders
-
-
-def _are_identical(first: Iterable[object], second: Iterable[object]) -> bool:
-    """Return whether both have the very same objects, as far as the shorter one goes."""
-    return all(map(is_, first, second, strict=False))
 
 
 def _compare_all(recordings: Sequence[_Recording], compared: Compared) -> list[_Differences]:
@@ -488,100 +521,18 @@ def _compare_all(recordings: Sequence[_Recording], compared: Compared) -> list[_
 
 def _add_model_state(value: Any) -> list[Any]:
     """Return an object, and those in which Django keeps the state of a model."""
-    attributes = _read(value, "__dict__")
+    attributes = read(value, "__dict__")
     if type(attributes) is not dict or "_state" not in attributes or not hasattr(type(value), "_meta"):
         return [value]
     return [value, attributes["_state"], attributes["_state"].fields_cache]
 
 
-@lru_cache
-def _warn_of_replaced_thread_local(name: str) -> None:
-    logging.getLogger("harness").warning(
-        "An after-commit callback saw the thread-local attribute %r as it was at its own commit, and replaced it. The "
-        "job's later changes to that attribute are lost. Pass the value to the callback as an argument instead.",
-        name,
-    )
-
-
-def _is_closeable(value: object) -> bool:
-    """Return whether a value may be a client or connection, which the handler closes when it replaces it."""
-    return hasattr(type(value), "close")
-
-
-def _needs_restoring(change: _Change) -> bool:
-    if change.key == "fields_cache":  # `old` is a copy
-        return not _equal(change.old, change.new)
-    return change.new is not _MISSING or change.key == "cell_contents"
-
-
 def _has_only_grown(collection: Any, length: int, sample: list[Any]) -> bool:
-    """Compare a collection with its sample. A dictionary's values are `_MISSING` if they can be restored."""
+    """Compare a collection with its sample. A dictionary's values are `MISSING` if they can be restored."""
     if len(collection) < length:
         return False
     if isinstance(collection, dict):
-        return all(key in collection and (old is _MISSING or _equal(collection[key], old)) for key, old in sample)
+        return all(key in collection and (old is MISSING or equal(collection[key], old)) for key, old in sample)
     if isinstance(collection, set):
         return collection.issuperset(sample)
-    return _are_identical(collection, sample) or all(map(_equal, collection, sample, strict=False))
-
-
-def _equal(first: object, second: object) -> bool:
-    if first is second:
-        return True
-    with suppress(Exception):  # the application's `__eq__` can raise anything
-        return bool(first == second)
-    return False
-
-
-@contextmanager
-def _restore(changes: list[_Change]) -> Iterator[None]:
-    for change in changes:
-        _write(change.place, change.key, change.old)
-    try:
-        yield
-    finally:
-        _redo(changes)
-
-
-def _redo(changes: Iterable[_Change]) -> None:
-    """Repeat the handler's changes, except where the callback has assigned a value of its own."""
-    for change in changes:
-        if _read(change.place, change.key) is change.old:
-            _write(change.place, change.key, change.new)
-
-
-@contextmanager
-def _keep_saves_current(changes: list[_Change]) -> Iterator[None]:
-    """Keep library code that saves a Django model from overwriting the job's later writes with the restored values."""
-    if not changes:
-        yield
-        return
-    from django.db.models.signals import pre_save
-
-    def redo(instance: Any, **_: Any) -> None:
-        _redo(each for each in changes if each.place is vars(instance) or each.place is vars(instance._state))
-
-    pre_save.connect(redo)
-    try:
-        yield
-    finally:
-        pre_save.disconnect(redo)
-
-
-def _read(place: Any, key: Any) -> object:
-    """Return a dictionary's item, or another object's attribute, or else `_MISSING`."""
-    try:
-        return dict.get(place, key, _MISSING) if issubclass(type(place), dict) else object.__getattribute__(place, key)
-    except AttributeError, ValueError:  # an empty slot or cell
-        return _MISSING
-
-
-def _write(place: Any, key: Any, value: object) -> None:
-    if issubclass(type(place), dict) and value is _MISSING:
-        dict.pop(place, key, None)
-    elif issubclass(type(place), dict):
-        dict.__setitem__(place, key, value)
-    elif value is _MISSING:
-        object.__delattr__(place, key)
-    else:
-        object.__setattr__(place, key, value)
+    return are_identical(collection, sample) or all(map(equal, collection, sample, strict=False))

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 _TARGET = re.compile(
     r"\s*(?:INSERT\s+INTO|UPDATE|DELETE\s+FROM|(?:CREATE|ALTER)\s+(?:TABLE|SEQUENCE|INDEX\s+\S+\s+ON))"
-    r'\s+([\w."-]+)[^;]*',
+    r'\s+([\w."`-]+)[^;]*',
     re.IGNORECASE,
 )
 _TABLES = frozenset(
@@ -38,4 +38,4 @@ def _list_configured() -> set[str]:
 
 
 def _get_name(table: str) -> str:
-    return table.replace('"', "").rpartition(".")[2]
+    return table.replace('"', "").replace("`", "").rpartition(".")[2]

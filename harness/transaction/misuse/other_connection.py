@@ -1,5 +1,6 @@
 """Check what a handler does on a connection other than its job's, by asking both servers."""
 
+import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from contextvars import Context, ContextVar
@@ -13,8 +14,10 @@ from harness.db.dbapi.drivers import TxStatus, get_status, unwrap
 from harness.db.errors import LOCK_NOT_AVAILABLE
 from harness.db.statements import inspect_sql, mentions
 from harness.transaction.emulation.session_state import ForeignLocks
+from harness.transaction.log_handlers import IN_LOG_HANDLER
 from harness.transaction.misuse import probes
 from harness.transaction.misuse.bookkeeping import find_target, is_bookkeeping
+from harness.transaction.misuse.other_vendors import Durability, OtherVendor
 from harness.transaction.misuse.probes import DryRunResult, Locks
 from harness.transaction.observer import EARLY_UNLOCK, JobObserver, find_caller
 from harness.transaction.transaction import JobTransaction
@@ -46,8 +49,8 @@ _OTHER_DATABASE = (
     "job.outside_transaction()."
 )
 _NOT_POSTGRESQL = (
-    "wrote through {}, outside the job's transaction, so a retry would repeat the write. If that is safe, mark it as "
-    "intended with job.outside_transaction()."
+    "wrote through {}, outside the job's transaction, so a retry would repeat the write. If that is safe, as for an "
+    "upsert, mark it as intended with job.outside_transaction(). Otherwise declare effects='external'."
 )
 _STALE_READ = (
     "read {} through {} after writing to it. That connection cannot see the job's uncommitted writes. Read through "
@@ -75,6 +78,7 @@ class OtherConnection:
 
     Attributes:
         name: Describes it in messages.
+        vendor: Describes its database, unless that is PostgreSQL.
         is_replica: The application has declared it a copy of the job's database.
         thread_context: If it belongs to a thread that the handler has started, the handler's context at that time.
     """
@@ -82,13 +86,15 @@ class OtherConnection:
     observer: JobObserver
     raw: Any
     name: str
-    is_postgres: bool = True
+    vendor: OtherVendor | None = None
     is_replica: bool = False
     thread_context: Context | None = None
 
     def __post_init__(self) -> None:
         if self.transaction.is_inherited:
             self.name += " in a child process"
+        elif threading.get_ident() != self.transaction.thread_id:
+            self.name += " in another thread"
 
     @property
     def transaction(self) -> JobTransaction:
@@ -98,6 +104,9 @@ class OtherConnection:
         """Call `execute` to send `sql`. Raises TransactionRefused for a write or a stale read, before it commits."""
         traits = inspect_sql(sql)
         if _HAS_OWN_IDS.get() and mentions(sql, "inbox"):
+            return execute()
+        if self.vendor is not None and traits.writes:
+            self._check_vendor_write(self.vendor, sql)
             return execute()
         if self.thread_context is not None:
             return self._send_in_thread(sql, parameters, execute)
@@ -161,7 +170,7 @@ class OtherConnection:
     @property
     def _can_query(self) -> bool:
         with suppress(AttributeError):  # another driver
-            return self.is_postgres and get_status(self.raw) in (TxStatus.IDLE, TxStatus.OPEN)
+            return self.vendor is None and get_status(self.raw) in (TxStatus.IDLE, TxStatus.OPEN)
         return False
 
     def _send_in_thread[T](self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
@@ -249,15 +258,25 @@ class OtherConnection:
         server = self._identify()
         return self.is_replica or (server is not None and server.follows(self.observer.inspector.identify()))
 
-    def _reject_write(self, tables: Collection[str]) -> None:
+    def _may_write(self, tables: Collection[str]) -> bool:
+        """Return whether a write is not going to be repeated, or may be."""
         is_fenced = self.observer.fenced.get(unwrap(self.raw))
-        if (is_fenced and is_fenced()) or not self.transaction.is_repeatable or is_bookkeeping(tables):
+        if (is_fenced and is_fenced()) or not self.transaction.is_repeatable:
+            return True
+        return IN_LOG_HANDLER.get() or is_bookkeeping(tables) or self._is_declared_effect()
+
+    def _check_vendor_write(self, vendor: OtherVendor, sql: str) -> None:
+        durability = vendor.note_write(sql)
+        if durability is Durability.none or self._may_write(find_target(sql)):
             return
-        if self._is_declared_effect():
+        if durability is Durability.lasting:
+            self.observer.reject(_NOT_POSTGRESQL.format(self.name))
+        self.observer.warn(_NOT_POSTGRESQL.format(self.name))
+
+    def _reject_write(self, tables: Collection[str]) -> None:
+        if self._may_write(tables):
             return
-        if not self.is_postgres:  # it cannot have a fence, and may be no more than a file
-            self.observer.warn(_NOT_POSTGRESQL.format(self.name))
-        elif self.transaction.is_inherited:
+        if self.transaction.is_inherited:
             self.observer.reject(_CHILD_WRITE.format(self.name))
         elif self.thread_context is not None:
             self.observer.reject(THREAD_WRITE)

@@ -1,5 +1,6 @@
-"""Find the job for which a thread works. Python gives a new thread an empty context, and has no hook for that."""
+"""Find the job for which a thread works. Python has no hook for a new thread, whose context is usually empty."""
 
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +24,10 @@ def watch_threads() -> None:
     @wraps(start)
     def start_for_job(thread: threading.Thread) -> None:
         vars(thread)[_CONTEXT] = _capture()
-        start(thread)
+        if sys.flags.thread_inherit_context:  # the thread may outlive this job, and work for others
+            _copy_application_context().run(start, thread)
+        else:
+            start(thread)
 
     @wraps(submit)
     def submit_for_job(executor: ThreadPoolExecutor, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -40,7 +44,15 @@ def find_thread_context() -> Context | None:
     """Return the context of the running handler that this thread works for, unless the thread has left its job."""
     context: Context | None = vars(threading.current_thread()).get(_CONTEXT)
     transaction = context and context[CURRENT]
-    return context if transaction and transaction.is_running and CURRENT not in copy_context() else None
+    return context if transaction and transaction.is_running and not has_own_context() else None
+
+
+def has_own_context() -> bool:
+    """Return whether the calling code has left its job, or has a copy of a running handler's context."""
+    if CURRENT not in copy_context():
+        return False
+    transaction = CURRENT.get()
+    return transaction is None or transaction.is_running
 
 
 def find_starting_transaction() -> JobTransaction | None:
@@ -50,7 +62,16 @@ def find_starting_transaction() -> JobTransaction | None:
 
 
 def _capture() -> Context | None:
-    return copy_context() if CURRENT.get() else find_thread_context()
+    return find_thread_context() or (copy_context() if CURRENT.get() else None)
+
+
+def _copy_application_context() -> Context:
+    """Return a copy of the current context without the harness's variables."""
+    copied = Context()
+    for variable, value in copy_context().items():
+        if not variable.name.startswith("harness_"):
+            copied.run(variable.set, value)
+    return copied
 
 
 def _run_for(context: Context, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

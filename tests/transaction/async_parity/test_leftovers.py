@@ -17,10 +17,11 @@ import pytest
 from celery import Celery, signals
 from celery.exceptions import SoftTimeLimitExceeded
 from sqlalchemy import NullPool, create_engine, make_url, orm, text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 
 from harness import Harness, Job, TransactionRefused, UsageError
 from harness.db.pooling import event_loop
+from harness.transaction.guesses import tasks as job_tasks
 
 TENANT = ContextVar("tenant", default="none")
 SESSION = ContextVar("session")
@@ -42,6 +43,13 @@ async def call(function):
 
 def start(function):
     tasks.append(asyncio.create_task(call(function)))
+
+def report(callback):
+    async def hand_on():
+        await asyncio.sleep(0)
+        start(callback)
+
+    tasks.append(asyncio.create_task(hand_on()))
 
 async def leave_heartbeat():
     start(asyncio.Event().wait)
@@ -76,11 +84,14 @@ def run(harness):
 
 
 @pytest.fixture
-def refuse(run):
-    """Run a function as a job that must fail for a task which it has left."""
+def refuse(run, monkeypatch):
+    """Run a function as a job that must fail for a task which it, or else a library, has left."""
 
-    def expect_refusal(function, **options):
-        with pytest.raises(TransactionRefused, match="Await every task that you start"):
+    def expect_refusal(function, *, by_library=False, **options):
+        if by_library:
+            monkeypatch.setattr(job_tasks, "_CALL_TIMEOUT", 0.05)
+        advice = r"job\.outside_transaction" if by_library else "Await every task that you start"
+        with pytest.raises(TransactionRefused, match=advice):
             run(function, **options)
 
     return expect_refusal
@@ -165,12 +176,12 @@ def test_task_of_a_library_cannot_commit_half_a_block(refuse, installed, notes):
         installed.start(transfer)
         await debited.wait()
 
-    refuse(handler)
+    refuse(handler, by_library=True)
     assert notes() == []
 
 
 @pytest.mark.parametrize("write", ["add", "execute"])
-def test_task_cannot_begin_to_write_after_the_handler(refuse, installed, notes, caplog, write):
+def test_librarys_task_that_begins_to_write_after_the_handler_has_to_end(refuse, installed, notes, write):
     async def handler(session: AsyncSession):
         async def transfer():
             if write == "add":
@@ -182,10 +193,9 @@ def test_task_cannot_begin_to_write_after_the_handler(refuse, installed, notes, 
         await session.execute(text("INSERT INTO ledger (note) VALUES ('handler')"))
         installed.start(transfer)
 
-    refuse(handler)
+    refuse(handler, by_library=True)
     assert notes() == []
-    assert isinstance(installed.tasks[0].exception(), UsageError)
-    assert "used the database" in caplog.text
+    assert installed.tasks[0].cancelled()
 
 
 @pytest.mark.parametrize("change", ["assign", "delete"])
@@ -242,9 +252,9 @@ def test_flush_inside_a_decorator_does_not_start_an_abandoned_task(refuse, insta
         session.add(Entry(note="handler"))
         installed.start(transfer)
 
-    refuse(handler)
+    refuse(handler, by_library=True)
     assert notes() == []
-    assert isinstance(installed.tasks[0].exception(), UsageError)
+    assert installed.tasks[0].cancelled()
 
 
 def test_task_cannot_roll_back_the_handlers_writes_after_it(refuse, installed, notes):
@@ -253,7 +263,7 @@ def test_task_cannot_roll_back_the_handlers_writes_after_it(refuse, installed, n
         session.add(Entry(note="handler"))
         installed.start(lambda: SESSION.get().rollback())
 
-    refuse(handler, defer_commits=True)
+    refuse(handler, by_library=True, defer_commits=True)
     assert notes() == []
     assert isinstance(installed.tasks[0].exception(), UsageError)
 
@@ -441,7 +451,7 @@ def test_decorator_that_ends_the_session_commits_no_half_block(refuse, installed
         await leave_open_block(session, installed)
         return session
 
-    refuse(handler, defer_commits=defer_commits)
+    refuse(handler, by_library=True, defer_commits=defer_commits)
     assert notes() == []
 
 
@@ -454,7 +464,7 @@ def test_decorator_with_a_begin_block_commits_no_half_block(refuse, installed, n
         async with session, session.begin():
             await handler(session)
 
-    refuse(in_block, defer_commits=True)
+    refuse(in_block, by_library=True, defer_commits=True)
     assert notes() == []
 
 
@@ -818,3 +828,73 @@ def test_forked_process_does_not_use_the_loop_of_its_parent(run, their_loop):
             status = int(run(identify_loop) == id(their_loop))
         os._exit(status)
     assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_job_waits_for_a_librarys_callback_that_uses_its_transaction(harness, run, installed, notes, has_begun):
+    begun = asyncio.Event()
+
+    async def store_cost():
+        async with AsyncSession(AsyncEngine(harness.adapters.sessions.resolve().bind)) as session, session.begin():
+            await session.execute(text("SELECT 1"))
+            begun.set()
+            await session.execute(text("SELECT pg_sleep(0.05)"))
+            session.add(Entry(note="cost"))
+
+    async def ask():
+        installed.report(store_cost)
+        if has_begun:
+            await begun.wait()
+
+    run(ask, defer_commits=True)
+    assert notes() == ["cost"]
+
+
+def test_librarys_task_that_keeps_the_transaction_is_refused_by_name(run, installed, notes, tmp_path, monkeypatch):
+    monkeypatch.setattr(job_tasks, "_CALL_TIMEOUT", 0.05)
+
+    async def ask(session: AsyncSession):
+        async def store_forever():
+            session.add(Entry(note="cost"))
+            await asyncio.Event().wait()
+
+        installed.report(store_forever)
+
+    with pytest.raises(TransactionRefused, match=rf"of {tmp_path.name}, .*job\.outside_transaction"):
+        run(ask)
+    assert notes() == []
+
+
+class QueueClient:
+    """Sends its messages from a task, which `keep` stores."""
+
+    def __init__(self, keep):
+        self.queue, self.sent = asyncio.Queue(), []
+        self.kept = keep(asyncio.create_task(self.drain()))
+
+    async def drain(self):
+        while True:
+            self.sent.append(await self.queue.get())
+            self.queue.task_done()
+
+
+@pytest.mark.parametrize("keep", [lambda task: {task}, lambda task: {"drain": task}], ids=["set", "dict"])
+@pytest.mark.parametrize("atomic", [True, False])
+def test_client_that_is_created_outside_the_transaction_serves_later_jobs(harness, refuse, keep, atomic):
+    clients = []
+
+    @harness.job(shared=False, atomic=atomic)
+    async def send(job: Job, number: int):
+        if not clients:
+            with job.outside_transaction():
+                clients.append(QueueClient(keep))
+        clients[0].queue.put_nowait(number)
+        await clients[0].queue.join()
+
+    async def create_inside():
+        clients.append(QueueClient(keep))
+
+    for number in range(3):
+        send.apply([number], throw=True)
+    assert clients[0].sent == [0, 1, 2]
+    refuse(create_inside, atomic=atomic)

@@ -133,3 +133,60 @@ def test_replaced_item_of_a_shared_list_fails_only_the_callbacks_before_it():
         ids[-1] = last
         snapshot.take(recorded=recorded)
     assert [snapshot.settle() for snapshot in snapshots] == ["ids", "ids", None, None]
+
+
+@ROWS
+@pytest.mark.parametrize("collect", [list, lambda rows: dict(enumerate(rows)), lambda rows: [(0, row) for row in rows]])
+@pytest.mark.parametrize("count", [150, 5000])
+def test_callback_sees_every_object_of_a_large_batch_as_it_was(build, collect, count):
+    rows = [build(state=build(state=0)) for _ in range(count)]
+    batch = collect(rows)
+
+    def read_batch():
+        items = batch.values() if isinstance(batch, dict) else batch
+        return {read_state(read_state(item[1] if isinstance(item, tuple) else item)) for item in items}
+
+    callback = Snapshot(read_batch)
+    callback.take()
+    for row in rows:
+        write_state(read_state(row), "later")
+    assert (callback.settle(), callback(), read_batch()) == (None, {0}, {"later"})
+
+
+@ROWS
+def test_callbacks_over_one_large_batch_each_see_their_own_moment(build):
+    rows = [build(state=0) for _ in range(300)]
+    recorded, snapshots = Recorded(), []
+    for value in 0, 0, 1, 1, 2:
+        write_state(rows[-1], value)
+        snapshots.append(Snapshot(lambda: read_state(rows[-1])))
+        snapshots[-1].take(recorded=recorded)
+    write_state(rows[-1], "last")
+    assert [snapshot.settle() for snapshot in snapshots] == [None] * 5
+    assert [snapshot() for snapshot in snapshots] == [0, 0, 1, 1, 2]
+
+
+def test_further_objects_that_the_callback_assigns_keep_their_latest_values():
+    rows = [SimpleNamespace(count=0) for _ in range(300)]
+
+    def count():
+        for row in rows:
+            row.count += 1
+
+    callback = Snapshot(count)
+    callback.take()
+    count()
+    callback.settle()
+    callback()
+    assert {row.count for row in rows} == {2}
+
+
+def test_callbacks_of_a_transaction_share_one_allowance():
+    recorded, batches = Recorded(), [[Slotted(0) for _ in range(15_000)] for _ in range(2)]
+    snapshots = [Snapshot(lambda rows=rows: sum(row.state == 0 for row in rows)) for rows in batches]
+    for snapshot in snapshots:
+        snapshot.take(recorded=recorded)
+    for row in batches[0] + batches[1]:
+        row.state = 1
+    assert [snapshot.settle() for snapshot in snapshots] == [None, None]
+    assert [round(snapshot(), -3) for snapshot in snapshots] == [15_000, 5000]

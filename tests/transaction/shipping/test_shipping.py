@@ -140,11 +140,10 @@ def test_thread_local_that_a_callback_resets_is_kept(sender, state):
     assert (sum(map(int, read_notes(state))), state.letters()) == (30, [])
 
 
-def test_thread_local_that_an_indirect_helper_resets_is_reported(worker, sender, state):
-    sender.send_task("flushes_usage", [False])
+def test_thread_local_that_an_indirect_helper_resets_leaves_a_dead_letter(sender, state):
+    job_id = sender.send_task("flushes_usage", [False]).id
     until(lambda: len(read_notes(state)) == 3)
-    until(lambda: "the thread-local attribute 'usage'" in worker.text())
-    assert state.letters() == []
+    assert "the thread-local attribute 'usage'" in until(lambda: state.letter(f"{job_id}#after-commit")).error_message
 
 
 test_fence = specification.test_duplicates_write_once
