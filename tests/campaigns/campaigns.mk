@@ -15,6 +15,7 @@ campaign.failures = $(CAMPAIGN).failures $(call option,--profile,PROFILE) ## Com
 campaign.fuzz = $(CAMPAIGN).state_machine && $(CAMPAIGN).fuzz ## Run the state machine and send 10,000 mutated messages (10 min)
 campaign.harmless = $(CAMPAIGN).harmless $(call option,--broker,BROKER) $(if $(K),--only "$(K)") $(call option,--revision,REVISION) ## Compare tracking with plain Celery under faults (15 min) [K="prefork silent"] [BROKER=redis] [REVISION=1643a532]
 campaign.incidents = $(CAMPAIGN).incidents $(if $(K),--only "$(K)") ## Play incidents and compare the exact notifications (1 h) [K=backlog]
+campaign.libraries = $(CAMPAIGN).libraries $(if $(K),--only "$(K)") ## Run popular libraries as plain tasks and as jobs, in an environment of their own [K=litellm]
 campaign.limits = $(CAMPAIGN).limits $(BROKER_AND_SEED) $(if $(SHORT),--short) ## Measure unique jobs and limits under faults (10 min) [SHORT=1] [BROKER=redis] [SEED=1]
 campaign.model = $(CAMPAIGN).model ## Model-check the delivery protocol
 campaign.order = $(CAMPAIGN).order $(BROKER_AND_SEED) ## Verify the order of 20,000 jobs under failures [BROKER=redis] [SEED=1]
