@@ -41,6 +41,7 @@ from redis import DataError, ResponseError  # importing a submodule first can de
 from harness.brokers import sqs
 from harness.brokers.sending import BLOCKED_FOR, publish
 from harness.core.errors import ConfigError, NoRoute, UsageError
+from harness.core.shutdown import Patience
 from harness.db.errors import causes
 from harness.failures.frames import is_application_file
 
@@ -119,12 +120,13 @@ def call_with_retry[T](operation: Callable[[], T], seconds: float, description: 
         description: A description for logs and errors.
 
     Raises:
-        Unpublished: `seconds` elapsed, or the soft time limit was reached.
+        Unpublished: `seconds` elapsed, the soft time limit was reached, or the worker is shutting down.
         CantBeSent: The broker is reachable but keeps rejecting the message, or application code keeps failing.
     """
     deadline = time.monotonic() + seconds
     longest_pause = 0.1
     ambiguous_in_a_row = 0
+    patience = Patience()
     try:
         for attempt in count():
             try:
@@ -135,6 +137,8 @@ def call_with_retry[T](operation: Callable[[], T], seconds: float, description: 
                 cause = error
             if time.monotonic() >= deadline:
                 break
+            if patience.has_run_out:
+                raise Unpublished(f"{description} could not be sent before the shutdown") from cause
             ambiguous_in_a_row = ambiguous_in_a_row + 1 if _may_be_at_fault(cause) else 0
             if ambiguous_in_a_row == PROBE_AFTER:
                 if is_broker_reachable():  # so the callback itself is at fault
@@ -142,7 +146,7 @@ def call_with_retry[T](operation: Callable[[], T], seconds: float, description: 
                 ambiguous_in_a_row = 0
             if attempt == 0:  # log only the type: a broker error may quote the payload
                 log.warning("%s can't be sent now, retrying: %s", description, type(cause).__name__)
-            time.sleep(random.uniform(0, longest_pause))
+            patience.sleep(random.uniform(0, longest_pause))
             longest_pause = min(2 * longest_pause, _MAX_PAUSE)
     except SoftTimeLimitExceeded as error:
         raise Unpublished(f"{description} could not be sent before the soft time limit") from error

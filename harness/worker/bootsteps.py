@@ -16,6 +16,7 @@ from celery.worker import state as worker_state
 from celery.worker.components import Beat, Pool
 
 from harness.canvas import django_chords
+from harness.core.shutdown import SHUTDOWN
 from harness.delivery import last_progress
 from harness.jobs.activation import on_first_job
 from harness.runtime import Runtime
@@ -155,6 +156,27 @@ class PausesStep(OuterStep):
         if queues != self._paused_queues and worker.consumer is not None:
             self._paused_queues = queues
             worker.consumer.call_soon(worker.consumer.follow_pauses)
+
+
+class ShutdownStep(OuterStep):
+    """Announce a shutdown to the pool, so that no process keeps waiting for a server."""
+
+    def start(self, worker: Any) -> None:
+        memory = map_shared_memory(worker, 1)
+        SHUTDOWN.open(memory)
+        on_spawn(worker, _hear_shutdown, memory)
+        signals.worker_shutting_down.connect(SHUTDOWN.announce)  # the solo pool's job delays `close`
+
+    def close(self, worker: Any) -> None:
+        SHUTDOWN.announce()
+
+    def stop(self, worker: Any) -> None:
+        signals.worker_shutting_down.disconnect(SHUTDOWN.announce)
+        SHUTDOWN.close()
+
+
+def _hear_shutdown(harness: Runtime, memory: mmap.mmap) -> None:
+    SHUTDOWN.open(memory)
 
 
 class ActivityStep(OuterStep):

@@ -258,7 +258,8 @@ OTHER_NAMES = {
         "_update_prefetch_count"
     ),
     "billiard": (
-        "_accepted _cache _job _should_have_exited _soft_timeout _target _timeout _worker_pid _write_to _writer"
+        "_accepted _cache _controlled_termination _job _processes _should_have_exited _soft_timeout _target _timeout "
+        "_worker_pid _write_to _writer"
     ),
     "kombu": (
         "_active_queues _active_tags _brpop_sent_at _callbacks _channels _closing _decoded_cache "

@@ -1,9 +1,15 @@
 """Keep the prefork pool and its processes from waiting for each other needlessly. Other pools are left alone."""
 
 import inspect
+import logging
+import os
 import select
+import signal
 import time
+from collections.abc import Callable
 from typing import Any
+
+log = logging.getLogger("harness")
 
 #: Seconds to wait at shutdown for pool processes to accept the tasks already sent to them.
 ACCEPT_TIMEOUT = 2.0
@@ -39,26 +45,56 @@ def feed_idle_processes(pool: Any, hub: Any) -> None:
         hub.consolidate_callback([*inner._all_inqueues - inner._busy_workers])
 
 
-def wait_until_accepted(pool: Any) -> None:
-    """Wait until prefork processes have accepted the tasks already sent to them.
+def wait_until_accepted(pool: Any, is_acknowledged: Callable[[str], bool]) -> None:
+    """Wait until prefork processes have accepted the tasks already sent to them, and end those that take too long.
 
     At shutdown the pool forgets unaccepted tasks. A process that has received one still runs it, and then waits 30
     seconds for the parent to read the result.
+
+    Args:
+        is_acknowledged: Returns whether no broker would deliver this task again. Its process is never ended.
     """
     inner: Any = getattr(pool, "_pool", None)
-    hear = getattr(inner, "handle_result_event", None)
-    pipes = getattr(inner, "_fileno_to_outq", None)
-    if hear is None or pipes is None:
+    if not hasattr(inner, "_fileno_to_outq"):
         return
     end = time.monotonic() + ACCEPT_TIMEOUT
-    while any(job._write_to is not None and not job._accepted for job in [*inner._cache.values()]):
-        if time.monotonic() > end:
-            return
-        poll = select.poll()
-        for pipe in pipes:
-            poll.register(pipe, select.POLLIN)
-        for pipe, _ in poll.poll(50):
-            hear(pipe)
+    while unaccepted := [job for job in [*inner._cache.values()] if _is_on_its_way(job)]:
+        for job in unaccepted if time.monotonic() > end else ():
+            if not is_acknowledged(job.correlation_id):
+                _end_unless_accepted(inner, job)
+        _hear_processes(inner)
+
+
+def _is_on_its_way(job: Any) -> bool:
+    return job._write_to is not None and not job._accepted and job._write_to.is_alive()
+
+
+def _hear_processes(inner: Any) -> bool:
+    """Handle what the pool's processes send within a moment, and return whether there was anything."""
+    poll = select.poll()
+    for pipe in inner._fileno_to_outq:
+        poll.register(pipe, select.POLLIN)
+    ready = [pipe for pipe, events in poll.poll(50) if events & select.POLLIN]
+    for pipe in ready:
+        inner.handle_result_event(pipe)
+    return bool(ready)
+
+
+def _end_unless_accepted(inner: Any, job: Any) -> None:
+    """Kill a task's process, which is held still meanwhile. It reports a task as accepted before it runs it."""
+    process = job._write_to
+    os.kill(process.pid, signal.SIGSTOP)
+    while _hear_processes(inner):
+        pass
+    if job._accepted:
+        os.kill(process.pid, signal.SIGCONT)
+        return
+    log.warning("Process %d has not accepted task %s, so its message is returned.", process.pid, job.correlation_id)
+    job.discard()
+    inner._processes -= 1  # or the pool would start another
+    process._controlled_termination = True
+    os.kill(process.pid, signal.SIGKILL)
+    process.join(ACCEPT_TIMEOUT)
 
 
 def end_interrupted_writes(pool: Any) -> None:

@@ -13,7 +13,7 @@ from kombu import Connection
 from tests.rigs.proxy import Proxy
 from tests.rigs.queues import messages
 from tests.rigs.servers import Postgres, RabbitMQ, Servers, Service
-from tests.rigs.workers import ForkedWorker, State, Worker, client, until
+from tests.rigs.workers import ForkedWorker, State, Worker, client, on_one_broker, until
 
 AWAY = 20.0
 Start = Callable[[str, str], Worker]
@@ -266,3 +266,21 @@ def test_blocked_duplicate_is_deferred_without_an_attempt(
     until(lambda: worker.has_logged(" duplicate job_id="), 20, "then it is a duplicate")
     worker.wait_for_log(" completed job_id=")
     assert worker.text().count(" completed job_id=") == 1
+
+
+@on_one_broker
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_worker_that_holds_a_message_in_an_outage_exits_at_sigterm(
+    own_postgres: Postgres, own_database: str, broker_url: str, sender: Celery, tmp_path: Path, pool: str
+) -> None:
+    worker = ForkedWorker(broker_url, own_database, tmp_path / "log", options=["-P", pool], harness_outage_hold=900)
+    try:
+        worker.start()
+        own_postgres.kill()
+        sender.send_task("credit", task_id="held", time_limit=600, soft_time_limit=500)
+        worker.wait_for_log("database unavailable, holding the message")
+        worker.terminate()
+        assert worker.process.wait(30) == 0
+    finally:
+        worker.end()
+    assert messages(broker_url) == 1

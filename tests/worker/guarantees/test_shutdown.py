@@ -45,13 +45,12 @@ def test_job_accepted_during_shutdown_is_acknowledged(
     assert messages(broker_url) == 0, "it is acknowledged"
 
 
-def test_unread_job_is_redelivered_without_an_attempt(
+def test_process_that_accepts_no_job_is_ended_and_the_job_redelivered_without_an_attempt(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
     worker = given(start_worker, sender, "unread", "credit")
-    time.sleep(3)
+    assert worker.process.wait(20) == 0
     assert state.fence("unread") is None
-    worker.kill()
     second = start_worker()
     until(lambda: state.settled("unread"), 60)
     second.wait_for_log("completed job_id=unread task=credit attempt=1")
