@@ -169,6 +169,7 @@ _RESOLVED = {
     "unattended": "The queue has a worker, or is empty or paused.",
     "backlog": "It delays no periodic task any more.",
     "broker": "The broker answers again.",
+    "evicted": "The broker has another policy, or has restarted its count. Evicted messages do not return.",
     "unserved": "A process takes the rows, or they are gone.",
     "audit": "The seals match again.",
 }
