@@ -65,8 +65,7 @@ class Identifiers:
 
         Args:
             is_confidential: Whether an enclosing name was.
-            is_nested: Whether the name is a dictionary's key. Only an argument's own number passes for an identifier
-                under any name, as in `notify(user, order)`.
+            is_nested: Whether the name is a dictionary's key.
         """
         kind = self._classify(name)
         if value == MASK:
@@ -86,7 +85,7 @@ class Identifiers:
         if isinstance(value, str):
             is_kept = bool((_IDENTIFIER if is_named and not isinstance(value, Repr) else _UUID).fullmatch(value))
         else:
-            is_kept = isinstance(value, int) and (is_named or not is_nested)
+            is_kept = isinstance(value, int) and is_named
         return value if is_kept and not is_confidential else describe_type(value)
 
     def reduce_fields(self, fields: Mapping[str, Any], *, is_confidential: bool = False) -> dict[str, Any]:

@@ -4,7 +4,7 @@ import json
 import math
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -285,11 +285,11 @@ def _keep_cleared(scope: Scope, session: Session, found: list[Found]) -> list[Fo
     ]
 
 
-def explain_withheld(harness: Runtime, words: str) -> str:
-    """Return why a `name=value` among the words cannot be found, or an empty string."""
+def explain_withheld(harness: Runtime, words: str, arguments: Iterable[Term] = ()) -> str:
+    """Return why a `name=value` among the words or `arguments` cannot be found, or an empty string."""
     tracked = {name for name in harness.app.tasks if matches(name, harness.settings.track)}
     tasks = sorted(name for name in {*tracked, *harness.jobs()} if not name.startswith(("celery.", "harness.")))
-    for term in Search.parse(words).parts:
+    for term in (*(Search.parse(words).parts if words else ()), *arguments):
         parameter = (term.name or "").partition(".")[0]
         owners = [task for task in tasks if parameter in get_signature(harness, task).parameters]
         if reason := next(filter(None, (_explain(harness, task, term) for task in owners)), ""):

@@ -1,6 +1,7 @@
 """`history="ids"` keeps identifiers, and the other settings choose how much of each task is recorded."""
 
 import pickle
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -16,6 +17,7 @@ from harness.features.history.batches import PackedRuns, unpack
 from harness.features.history.describe import Describer
 from harness.features.history.values import RunFilter, StoredRun, build_keys
 from tests.features.history.describing import build_message, read
+from tests.ops.cli.conftest import Shell
 
 ORDER = UUID(int=7)
 RUN = StoredRun("a", "any", 1, "jobs", "w", "completed", datetime(2027, 1, 2, tzinfo=UTC))
@@ -42,10 +44,10 @@ def ids():
 @pytest.mark.parametrize(
     "kwargs",
     [
-        {"paid": True, "coupon": None, "cents": 699, "order": str(ORDER), "shipping": 2, "tags": []},
+        {"paid": True, "coupon": None, "user_id": 699, "order": str(ORDER), "tags": []},
         {"id": "a-1", "pk": "7", "orderId": "o:1", "userIDs": ["u.1", "u.2"], "slug": "red-shoes", "skus": ["X_1"]},
         {"order": {"lines": [{"sku": "A-1", "id": 2}], "CustomerId": "c1", "user_ids": [[1], 2], "of": str(ORDER)}},
-        {"users": [1, 2]},
+        {"user_ids": [1, 2]},
     ],
 )
 def test_identifiers_are_kept(ids, kwargs):
@@ -60,6 +62,8 @@ def test_identifiers_are_kept(ids, kwargs):
         ("user_id", "a" * 65, "<str>"),
         ("user_id", "a\n", "<str>"),
         ("paid", "yes", "<str>"),
+        ("income", 84000, "<int>"),
+        ("users", [1, 2], "<list>"),
         ("latitude", 52.5, "<float>"),
         ("price", Decimal("1.50"), "<decimal>"),
         ("day", date(2027, 1, 2), "<date>"),
@@ -180,3 +184,10 @@ def test_lone_surrogate_in_a_name_is_replaced_when_written_and_when_read():
     assert read(make(True), **{"a\ud800": "x" * 3000})[0] == {"a\ufffd": "(3,000 characters, not recorded)"}
     stored = PackedRuns.of([RUN._replace(arguments={"a\ud800": "😀"})], RUN.finished_at, ())
     assert unpack(stored.data, RUN.finished_at)[0].arguments == {"a\ufffd": "😀"}
+
+
+@pytest.mark.parametrize("words", [["account=7"], ["--argument", "account=7"]])
+def test_command_says_that_a_searched_name_is_not_recorded(database, words):
+    with closing(Shell(database, history="ids")) as shell:
+        output = shell("runs", *words, code=None).stdout
+    assert 'does not record account. To find later runs by it, pass history_identifiers=["account"]' in output

@@ -1,6 +1,7 @@
 """The `runs` command, and the runs that `job` shows."""
 
 import re
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -8,7 +9,9 @@ from typing import Any
 import click
 
 from harness.core.durations import format_seconds
+from harness.core.errors import ConfigError
 from harness.core.quoting import dump_json
+from harness.ops.access.masking import import_task_modules
 from harness.ops.cli.options import AGE, TIME, Parsed, actor_option, choice, json_option
 from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, current_admin, exit_with, may_read_payloads
@@ -24,6 +27,7 @@ lazy from harness.ops.jobs.runs import (
     SEARCH_SYNTAX,
     RunRecord,
     explain_unrecorded,
+    explain_withheld,
 )
 
 
@@ -77,7 +81,9 @@ def runs(newer: float | None, limit: int, as_json: bool, **given: Any) -> None:
         if given["words"] or given["arguments"] or given["task"]:
             write_line(SEARCH_SYNTAX if given["words"] else OLDER_RUNS)
         if (given["words"] or given["arguments"]) and (unrecorded := explain_unrecorded(admin.harness.settings)):
-            write_line(unrecorded)
+            with suppress(ConfigError):  # without the tasks' parameters, only the general explanation is known
+                import_task_modules(admin.harness)
+            write_line(explain_withheld(admin.harness, given["words"], given["arguments"] or ()) or unrecorded)
     if len(found) > limit:
         click.echo("Older runs match as well. Raise --limit, or pass --until.", err=True)
     if not admin.harness.settings.history:
