@@ -22,6 +22,8 @@ FORM = "application/x-www-form-urlencoded"
 #: Python's codecs that are not charsets. Some take quadratic time.
 _NOT_CHARSETS = ("idna", "punycode", "unicode-escape", "raw-unicode-escape")
 _MAX_FORM_FIELDS = 1000
+#: The surrogate escape of a byte that is not UTF-8, as in a header that comes from a Redis stream's field.
+RAW_BYTE = re.compile(r"[\udc80-\udcff]")
 
 
 class Unreadable(HarnessError):
@@ -98,7 +100,7 @@ class Delivered:
             form[name] = values if len(values) > 1 else values[0]
         return form
 
-    def _decode(self, data: bytes) -> str:
+    def _decode(self, data: bytes, what: str = "the body") -> str:
         declared = _read_charset(self.content_type) or self.content_encoding
         encoding = "utf-8" if not declared or declared == "binary" else declared
         try:
@@ -106,7 +108,7 @@ class Delivered:
                 raise LookupError(encoding)
             return data.decode(encoding)
         except (LookupError, ValueError) as error:
-            raise Unreadable(f"the body is not valid {encoding[:40]}: {type(error).__name__}") from error
+            raise Unreadable(f"{what} is not valid {encoding[:40]}: {type(error).__name__}") from error
 
     def header(self, name: str) -> Any:
         """Look up a header.
@@ -116,11 +118,16 @@ class Delivered:
 
         Returns:
             Its value, or None if it is missing.
+
+        Raises:
+            Unreadable: It is not valid text.
         """
         found = self.headers.get(name)
         if found is None:
             lower = name.lower()
             found = next((v for k, v in self.headers.items() if isinstance(k, str) and k.lower() == lower), None)
+        if isinstance(found, str) and RAW_BYTE.search(found):
+            return self._decode(found.encode("utf-8", "surrogateescape"), "a header")
         return found
 
 

@@ -21,6 +21,7 @@ from harness.core.callables import reject_async, require_value
 from harness.core.errors import UsageError
 from harness.core.text import masked
 from harness.failures.failure import Failure, Kind
+from harness.features.sources.readers import RAW_BYTE
 from harness.features.sources.subscription import (
     Backlog,
     HeldMessage,
@@ -190,12 +191,12 @@ class RedisStream(Origin):
         return "stream", self.url, self.stream, self.group
 
     def message(self, entry: StreamEntry, queue: str) -> Message:
-        """Convert an entry to a message. Invalid UTF-8 is preserved as surrogate escapes."""
+        """Convert an entry to a message. It keeps invalid UTF-8, which `Delivered` then refuses to decode."""
         fields = [(_text(name), _text(value)) for name, value in entry.fields or ()]
         headers: dict[str, Any] = {}
         if self.body is None:
-            parts = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in fields)
-            body = f"{{{', '.join(parts)}}}".encode() if entry.fields is not None else b""
+            parts = (b"%s: %s" % (_quote(name), _quote(value)) for name, value in fields)
+            body = b"{%s}" % b", ".join(parts) if entry.fields is not None else b""
         else:
             headers = {name: value for name, value in fields if name != self.body}
             body = next((value for name, value in entry.fields or () if _text(name) == self.body), b"")
@@ -571,6 +572,11 @@ def connect(url: str) -> Redis:
 
 def _text(value: Any) -> str:
     return value.decode("utf-8", "surrogateescape") if isinstance(value, bytes) else str(value)
+
+
+def _quote(text: str) -> bytes:
+    """Write the result of `_text` as a JSON string. Bytes that were not UTF-8 stay as they were."""
+    return json.dumps(text, ensure_ascii=not RAW_BYTE.search(text)).encode("utf-8", "surrogateescape")
 
 
 def _pairs(parts: Sequence[bytes]) -> tuple[tuple[bytes, bytes], ...]:

@@ -353,7 +353,7 @@ class Webhooks:
             await asyncio.to_thread(self._store_in_test, held)
         with suppress(TimeoutError):
             if await asyncio.wait_for(stored, STORE_TIMEOUT):
-                return b"stored\n"
+                return b""  # some senders pass a body on: Twilio texts it to the customer
         raise _unavailable()
 
     def _store_in_test(self, held: HeldMessage) -> None:

@@ -30,7 +30,7 @@ class StoresNothing(Webhooks):
     async def _store(self, source: Any, origin: Any, headers: Any, body: bytes) -> bytes:
         origin.verify.check(headers, body)
         json.loads(body)
-        return b"stored\n"
+        return b""
 
 
 def serve(database: str, listener: socket.socket, kind: type[Webhooks]) -> int:

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from harness import RedisStream, UsageError, reclaim_stale
+from harness import Fields, RedisStream, UsageError, reclaim_stale
+from harness.features.sources.intake import Intake
 from harness.features.sources.redis_streams import StreamEntry, StreamGroup, connect, trim
 from harness.maintenance.replay import replay_many
 from harness.outcomes.outcome import Reclaimed
@@ -176,7 +177,7 @@ def test_repeated_fields_keep_their_exact_bytes(stream: Stream) -> None:
     intake = stream.receiver()
     [held] = stream.step(intake)
     body = held.received.message.body
-    pairs = json.loads(body, object_pairs_hook=list)
+    pairs = json.loads(body.decode("utf-8", "surrogateescape"), object_pairs_hook=list)
     assert [(name, value.encode("utf-8", "surrogateescape")) for name, value in pairs] == [("a", b"\xff"), ("a", b"2")]
 
 
@@ -316,3 +317,22 @@ def test_existing_group_is_read_at_maxmemory(own_redis) -> None:
         [entry] = group.read(10, 1000, 0.01)
         group.acknowledge([entry.id])
         assert client.xpending("orders", GROUP)["pending"] == 0
+
+
+@pytest.mark.parametrize("field", ["body.item", "headers.item"])
+def test_field_that_is_not_utf8_is_undecodable(stream: Stream, field: str) -> None:
+    options = {"body": "payload"} if field.startswith("headers") else {}
+    origin = RedisStream(url=stream.url, stream="orders", group=GROUP, **options)
+    read = Fields(arguments={"item": field})
+    subscription: Any = origin.subscribe(
+        stream.harness, stream.harness.source("orders", origin, job=stream.job, read=read)
+    )
+    subscription.open()
+    intake = Intake(stream.harness, subscription, "test", 100)
+    for encoding in ("latin-1", "utf-8"):
+        stream.client.xadd("orders", {"item": "René".encode(encoding), "payload": "{}"})
+    stream.step(intake), stream.step(intake)
+    assert intake.settle()
+    assert [letter.reason for letter in stream.state.letters()] == ["undecodable"]
+    [row] = stream.state.sql("SELECT body FROM core.inbox")
+    assert json.loads(bytes(row.body))[1] == {"item": "René"}

@@ -97,7 +97,7 @@ def test_setup_request_is_answered_and_unreadable_body_is_stored(harness: Harnes
                 await post(app, [b'{"b": 1}'], signed(b'{"b": 1}', event="push", delivery="d2")),
             ]
 
-    assert [(status, text) for status, _, text in asyncio.run(run())] == [(200, "pong\n"), *[(200, "stored\n")] * 3]
+    assert [(status, text) for status, _, text in asyncio.run(run())] == [(200, "pong\n"), *[(200, "")] * 3]
     unreadable, conflict = state.letters()
     assert (unreadable.job_id, unreadable.reason, bytes(unreadable.body)) == ("d1", "undecodable", b"<a/>")
     assert b"Basic" not in bytes(unreadable.headers)
@@ -163,7 +163,7 @@ def test_server_handles_curl_and_slow_clients(
         headers = signed(body.read_bytes(), event="push", delivery="by-curl")
         command = ["curl", "--silent", "--data-binary", f"@{body}", f"http://127.0.0.1:{address[1]}/github"]
         command += [part for name, value in headers.items() for part in ("--header", f"{name}: {value}")]
-        assert subprocess.run(command, capture_output=True, check=True).stdout == b"stored\n"
+        assert subprocess.run(command, capture_output=True, check=True).stdout == b""
         assert state.inbox("by-curl")
     finally:
         running.should_exit = True
@@ -179,7 +179,7 @@ def test_webhooks_can_be_mounted_in_another_app(harness: Harness, state: State) 
     with TestClient(outer) as client:
         answer = client.post("/hooks/github", content=b"{}", headers=signed(b"{}", event="push", delivery="mounted"))
     hooks.close()
-    assert (answer.status_code, answer.text) == (200, "stored\n")
+    assert (answer.status_code, answer.text) == (200, "")
     assert state.inbox("mounted")
 
 
