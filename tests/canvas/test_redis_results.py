@@ -133,3 +133,12 @@ def test_retry_and_failure_are_compared_and_set_by_redis(app, monkeypatch, is_tr
         assert app.backend.get_task_meta("j", cache=False)["status"] == states.RETRY
         mark_as_failure(app.backend, REQUEST, ValueError("refused"), "trace")
         assert app.backend.get_task_meta("j", cache=False)["status"] == states.FAILURE
+
+
+@pytest.mark.parametrize(("seconds", "hours"), [(7200, 2), (None, 1), (0, 0)])
+def test_failure_is_kept_for_result_failure_expires(app, seconds, hours):
+    app.conf.update(result_expires=3600, result_failure_expires=seconds)
+    backend = app.backend
+    mark_as_failure(backend, REQUEST, KeyError("account"), "Traceback")
+    assert backend.get_state("j") == states.FAILURE
+    assert round(backend.client.ttl(backend.get_key_for_task("j")) / 3600) == hours

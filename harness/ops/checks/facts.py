@@ -2,11 +2,13 @@
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
 from celery import Celery
+from celery.utils.sysinfo import cpu_budget, is_auto_concurrency
 from kombu import Connection
 
 from harness.canvas.builtins import BUILTIN_JOBS
@@ -249,7 +251,13 @@ class Facts:
 
     @property
     def concurrency(self) -> int:
-        return int(self.options.concurrency or self.conf.worker_concurrency or os.cpu_count() or 1)
+        given = self.options.concurrency or self.conf.worker_concurrency
+        if is_auto_concurrency(given):
+            return int(cpu_budget(use_cgroup_quota=self.pool == "prefork").count)
+        with suppress(TypeError, ValueError):  # Celery then uses its default too
+            if count := int(given):
+                return count
+        return os.cpu_count() or 1
 
     @property
     def prefetch(self) -> int:

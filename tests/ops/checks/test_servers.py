@@ -635,3 +635,11 @@ def test_rabbitmq_4_default_delivery_limit_is_reported(sound_database: str) -> N
         for version, verdict in (((4, 1, 2), "broken"), ((3, 13, 7), "ok")):
             facts = Facts(checked.harness, checked.harness.settings, rabbitmq=Seen(version, {}))
             assert [f.verdict for f in run_check(CHECKS["delivery-limit"], facts)] == [verdict]
+
+
+@pytest.mark.parametrize("concurrency", ["auto", " Auto", "3", "many"])
+def test_no_check_fails_on_a_concurrency_that_celery_accepts(database: str, concurrency: str) -> None:
+    engine = create_engine(Database(database).url)
+    with checked_app(database, "memory://", {"worker_concurrency": concurrency, "harness_sessions": engine}) as checked:
+        assert [name for name, found in checked.findings().items() if "itself failed" in found["what"]] == []
+    engine.dispose()
