@@ -214,7 +214,7 @@ class Runtime:
     @cached_property
     def store(self) -> Store:
         self.require_enabled()
-        forms = ArgumentForms(self._signature, partial(decode_arguments, self.app))
+        forms = ArgumentForms(self._signature, partial(decode_arguments, self.app), self._drops_conflicts)
         store = Store.of(self.settings.schema_name).with_forms(forms, self._remember)
         store.job_rows = [queries(store.tables) for queries in self.job_rows]
         return store
@@ -234,6 +234,10 @@ class Runtime:
         """Return the signature of `task`, or None if it is not one of the app's jobs."""
         found = self.app.tasks.get(task)
         return found.spec.signature if is_job(found) else None
+
+    def _drops_conflicts(self, task: str) -> bool:
+        found = self.app.tasks.get(task)
+        return is_job(found) and found.spec.drops_conflicts
 
     def fence_retention(self, task: str, remember: float | None) -> float:
         """Return a job's `remember`, raised to cover its sources' resend windows. 0 means `harness_processed_ttl`."""

@@ -14,7 +14,7 @@ SECTIONS = {
         "policy retry permanent can_replay max_replays max_age",
         "[Retries and automatic replay](../howto/retries.md)",
     ),
-    "Deduplication": ("remember consumer", "[Guarantees](../explanation/guarantees.md)"),
+    "Deduplication": ("remember consumer on_conflict", "[Guarantees](../explanation/guarantees.md)"),
     "Time limits and expiry": ("time_limit soft_time_limit on_expired", "[Failure modes](failures.md)"),
     "External effects": ("effects unknown claim_margin", "[External effects](../howto/external-effects.md)"),
     "Concurrency and order": (

@@ -53,13 +53,17 @@ class ArgumentForms:
     Attributes:
         signature: Returns a task's signature, or None for an unknown task.
         read: Decodes a message into `(args, kwargs)`. If it raises, only identical digests match.
+        drops_conflicts: Returns whether a task's job ID alone decides, so that any arguments are the same.
     """
 
     signature: Callable[[str], Signature | None] = lambda task: None
     read: Callable[[Message], tuple[Sequence[Any], Mapping[str, Any]]] = lambda message: ((), {})
+    drops_conflicts: Callable[[str], bool] = lambda task: False
 
     def is_same(self, task: str, message: Message, known: bytes) -> bool:
         """Return whether `known` is the digest of an equivalent form of the message's arguments."""
+        if self.drops_conflicts(task):
+            return True
         if (found := self._arguments(task, message)) is None:
             return False
         if links := [message.headers[name] for name in (ORIGINAL_DIGEST, CALLER_DIGEST) if name in message.headers]:
@@ -119,6 +123,8 @@ def _rewrite_arguments(
         yield signature.thawed, edited
     for convert in (rewrite, rewrite_as_sent, rewrite_without_defaults, rewrite_without_factories):
         yield signature.thawed, signature.each(args, kwargs, convert)
+    if signature.has_factories:  # the first sender had the model, and this one has not
+        yield signature.thawed, signature.fill_defaults(*signature.copy(args, kwargs))
     if not is_builtin([args, kwargs]):
         yield signature.thawed, signature.each(args, kwargs, rewrite_thawed)
     # Earlier releases sent datetimes and UUIDs with kombu's type markers, so they arrived as Python objects.

@@ -41,7 +41,7 @@ _NO_MARKS = Marks()
 #: Stands for the checksum of a field that the sender has set.
 _SET = -1
 #: These return the same value in every process.
-_CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
+CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
 #: Seconds by which a Unix time from a factory may differ from the present, as a deadline does.
 _CLOCK_MARGIN = 400 * 86_400
 _DATE_OR_TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")
@@ -276,7 +276,7 @@ def _list_omitted_factories(value: Any, is_omitted: Callable[[BaseModel, str], b
         for _, model in walk(value)
         if _has_fields_set(model)
         for name, field in type(model).model_fields.items()
-        if field.default_factory not in (None, *_CONSTANT_FACTORIES)
+        if field.default_factory not in (None, *CONSTANT_FACTORIES)
         and name not in model.model_fields_set
         and is_omitted(model, name)
     )
@@ -304,6 +304,11 @@ def _keep_unless(value: Any, is_omitted: Callable[[BaseModel, str], bool], kept:
 
 
 # Generated values
+
+
+def has_unset_factory(value: Any) -> bool:
+    """Return whether a model in `value` has a field from a factory that may return something else in a worker."""
+    return bool(_list_omitted_factories(value, lambda model, name: True))
 
 
 def has_factories(column: Column) -> bool:

@@ -90,6 +90,11 @@ def write_marked(adapter: Adapter, value: Any, *, is_exact: bool = False) -> Any
             return value
         found = _find_marks(value, given, column, dump) if _has_schema(adapter, _MAY_NEED_MARKS) else {}
         return marks.mark(dump.written, found or None)
+    return _write_reduced(adapter, value, given, column, is_exact=is_exact)
+
+
+def _write_reduced(adapter: Adapter, value: Any, given: Any, column: Column, *, is_exact: bool) -> Any:
+    """Write `given`, the validated `value`, without the defaults that its model rejects. Return `value` on failure."""
     with suppress(Exception):  # the value may be impossible to copy
         if models.find_unset(given) and (
             dump := models.dump_reduced(given, partial(_dump, adapter, exclude_unset=True))
@@ -102,6 +107,27 @@ def write_marked(adapter: Adapter, value: Any, *, is_exact: bool = False) -> Any
                 return value
             return marks.mark(dump.written, _find_marks(value, given, column, dump))
     return value
+
+
+def fill_defaults(adapter: Adapter, value: Any) -> Any:
+    """Write a JSON value that lacks a field with a `default_factory`, which would otherwise run for each attempt."""
+    if type(value) in (dict, list, tuple) and has_factories(adapter) and is_json(value):
+        with suppress(Exception):  # the worker reports invalid values
+            given = _validate(adapter, edits.copy_arguments([value], {})[0][0])
+            if (dump := _dump(adapter, given, column := Column.of(given))) is not None:
+                found = _find_marks(value, given, column, dump)
+                if "generated" in found or models.has_unset_factory(given):
+                    return marks.mark(dump.written, found)
+            elif models.has_unset_factory(given):
+                return _write_reduced(adapter, value, given, column, is_exact=False)
+    return value
+
+
+@lru_cache(_CACHED_ADAPTERS)
+def has_factories(adapter: Adapter) -> bool:
+    """Return whether the hint has a `default_factory` whose value may vary."""
+    defaults = find_schemas(adapter.core_schema, "default")
+    return any(each.get("default_factory") not in (None, *models.CONSTANT_FACTORIES) for each in defaults)
 
 
 def _validate(adapter: Adapter, value: Any) -> Any:
@@ -313,7 +339,7 @@ def _has_same_fields(sent: Any, received: Any) -> bool:
             continue
         if is_dataclass(theirs) and _has_new_attribute(mine, theirs):
             return False
-        parts, others = _get_state(mine), _get_state(theirs)
+        parts, others = get_state(mine), get_state(theirs)
         if parts.keys() != others.keys():
             return False
         if parts:
@@ -340,7 +366,8 @@ def _has_new_attribute(sent: Any, received: Any) -> bool:
     return any(not _is_same(getattr(sent, name, None), attributes[name]) for name in plain)
 
 
-def _get_state(value: Any) -> dict[str, Any]:
+def get_state(value: Any) -> dict[str, Any]:
+    """Return the parts of a value, including excluded fields and private attributes."""
     if isinstance(value, pydantic.BaseModel):
         fields = {name: vars(value).get(name) for name in type(value).model_fields}
         return fields | (value.model_extra or {}) | (getattr(value, "__pydantic_private__", None) or {})

@@ -23,6 +23,8 @@ from harness.arguments.attached import STORE, Attached, ContentStore, stored
 from harness.arguments.message import is_json
 from harness.arguments.serialization import (
     Adapter,
+    fill_defaults,
+    has_factories,
     readable,
     restore_decimals,
     rewrite,
@@ -362,6 +364,15 @@ class Signature:
         if is_json((args, kwargs)):
             return tuple(args), dict(kwargs)
         return self.each(args, kwargs, convert, first)
+
+    @cached_property
+    def has_factories(self) -> bool:
+        """Whether `fill_defaults` may change an argument."""
+        return any(map(has_factories, self.adapters.values())) if has_factories(self.adapter) else False
+
+    def fill_defaults(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Add the values of default factories to the dictionaries that stand for models in a complete call."""
+        return self.each(args, kwargs, fill_defaults)
 
     def each(
         self,

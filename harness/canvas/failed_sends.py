@@ -115,7 +115,7 @@ class UnsentRecorder:
 
     def _matches(self, callback: Arrival, stored: bytes) -> bool:
         """Return whether a stored digest belongs to arguments that are equivalent to the callback's."""
-        if stored == callback.digest:
+        if stored == callback.digest or self.harness.store.forms.drops_conflicts(callback.task):
             return True
         app = self.harness.app
         job = app.tasks.get(callback.task)

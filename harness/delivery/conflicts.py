@@ -37,6 +37,8 @@ def find_conflict(context: Context, session: Session, fence: FenceRow) -> Confli
     key = context.delivery.key
     mine = _get_digest(arrival)
     known = fence.digest
+    if store.forms.drops_conflicts(arrival.task):
+        return None
     if mine is None:
         return _compare_with_dead_letter(context, session) if fence.state is FenceState.DEAD else None
     if not known:  # the fence was written by a process that could not read the message
@@ -115,7 +117,8 @@ def conflict_failure(job_id: str, known: bytes, mine: bytes, *, has_run: bool = 
     text = (
         f"Job ID {job_id} was already used with different arguments (sha256 {known.hex()[:16]}…, now "
         f"{mine.hex()[:16]}…). This message was not run. The first job {first}. If this is the same job, resent "
-        "after its model's fields or defaults changed, discard it. Only a different job needs a new ID."
+        "after its model's fields or defaults changed, discard it. Only a different job needs a new ID. "
+        'If the ID alone should decide, give the job on_conflict="drop".'
     )
     return Failure(Kind.conflict, "Conflict", text, fingerprint="conflict")
 

@@ -29,6 +29,17 @@ ErrorMatcher = type[BaseException] | Callable[[BaseException], bool]
 ErrorMatchers = tuple[ErrorMatcher, ...]
 """Exception types and predicates, matched against an exception and each of its causes."""
 
+
+@dataclass(frozen=True, slots=True)
+class AlsoInContext:
+    """A predicate of `permanent` that also applies to an error that was being handled, as `Permanent` does."""
+
+    predicate: Callable[[BaseException], bool]
+
+    def __call__(self, error: BaseException) -> bool:
+        return self.predicate(error)
+
+
 # Matched by name, because core does not import billiard.
 _TIME_LIMITS = frozenset({"SoftTimeLimitExceeded", "TimeLimitExceeded"})
 _MAX_CAUSES = 1000
@@ -161,7 +172,8 @@ def classify(
 
     Args:
         exc: The exception.
-        permanent: Errors that are never retried.
+        permanent: Errors that are never retried. They do not count as a `__context__`: a handler that has caught one
+            may have failed in its next call.
         unknown: Errors that leave the outcome of an external call unknown.
         retry: If set, only these errors and explicit retries are transient.
     """
@@ -247,10 +259,13 @@ def _get_retry_request(exc: BaseException) -> tuple[float | None, float | None, 
 def _classify_chain(
     exc: BaseException, permanent: ErrorMatchers, unknown: ErrorMatchers, retry: ErrorMatchers
 ) -> _Classification | None:
+    explicit = set(map(id, _causes(exc, with_context=False)))
+    in_context = tuple(entry for entry in permanent if isinstance(entry, AlsoInContext))
     for inner in _causes(exc):
-        found = _classify_one(inner, permanent, unknown, retry)
+        final = permanent if id(inner) in explicit else in_context
+        found = _classify_one(inner, final, unknown, retry)
         if found is None and isinstance(inner, BaseExceptionGroup):
-            found = _classify_group([_classify_chain(member, permanent, unknown, retry) for member in inner.exceptions])
+            found = _classify_group([_classify_chain(member, final, unknown, retry) for member in inner.exceptions])
         if found is not None:
             return found
     return None
@@ -314,13 +329,13 @@ def _classify_group(members: list[_Classification | None]) -> _Classification | 
     return (Kind.transient if (Kind.transient, None) in classified else Kind.not_ready), None
 
 
-def _causes(exc: BaseException) -> Iterator[BaseException]:
+def _causes(exc: BaseException, *, with_context: bool = True) -> Iterator[BaseException]:
     """Yield the exception and its causes, nearest first, each once."""
     todo = [exc]
     seen = {id(exc)}
     for current in todo:
         yield current
-        context = None if current.__suppress_context__ else current.__context__
+        context = current.__context__ if with_context and not current.__suppress_context__ else None
         for inner in (current.__cause__, _orig(current), context):
             if isinstance(inner, BaseException) and id(inner) not in seen and len(todo) < _MAX_CAUSES:
                 seen.add(id(inner))

@@ -201,7 +201,8 @@ RULES = {
             "Find the producer that reused the ID.",
             "Either two producers used the same ID, or one resent it with different arguments. This job's ID is the "
             "original ID followed by # and a digest. The original job is unaffected. "
-            "A resent job also differs if its model's fields or defaults have changed. In that case, discard it.",
+            "A resent job also differs if its model's fields or defaults have changed. In that case, discard it. "
+            'If resends may differ, as those of a webhook do, give the job on_conflict="drop".',
         ),
         is_in_doubt=False,
         is_requested=False,
@@ -217,6 +218,7 @@ RULES = {
             "expired while they waited",
             "Yes, it runs without the limit",
             "Usually discard.",
+            'If beat sends the job and its next run does the same work, give it on_expired="drop".',
         ),
         is_in_doubt=False,
         is_requested=False,

@@ -42,6 +42,16 @@ ON_EXPIRED = NewOption(
     shares_transaction=True,
     fields=lambda value, definition: {"drops_expired": value == "drop"},
 )
+ON_CONFLICT = NewOption(
+    name="on_conflict",
+    type=Literal["dead_letter", "drop"],
+    default="dead_letter",
+    expected='"dead_letter" or "drop"',
+    doc='set to `"drop"` to treat a known ID as a duplicate whatever its arguments, as for a webhook\'s event ID. The '
+    "SQL function `enqueue` still compares them.",
+    shares_transaction=True,
+    fields=lambda value, definition: {"drops_conflicts": value == "drop"},
+)
 
 
 def _as_seconds(value: Any) -> Any:

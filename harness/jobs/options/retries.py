@@ -16,7 +16,7 @@ from harness.core.callables import reject_async
 from harness.core.errors import ConfigError, UsageError
 from harness.core.text import safe_repr
 from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
-from harness.failures.failure import ErrorMatchers, Failure, Kind, has_requested_retry, matches
+from harness.failures.failure import AlsoInContext, ErrorMatchers, Failure, Kind, has_requested_retry, matches
 from harness.failures.policy import Policy, backoff
 from harness.jobs.options.option import Definition, Option, is_own_attribute, warn_once
 from harness.jobs.options.values import ERRORS, Errors, Function, reject_async_predicates
@@ -158,7 +158,7 @@ def _outlasts_fence(policy: Policy, definition: Definition) -> bool:
 
 
 def _build_permanent(errors: ErrorMatchers, definition: Definition) -> dict[str, Any]:
-    return {"permanent": (*errors, *getattr(definition.job, "dont_autoretry_for", ()), _is_dropped)}
+    return {"permanent": (*errors, *getattr(definition.job, "dont_autoretry_for", ()), AlsoInContext(_is_dropped))}
 
 
 def _build_retry(errors: ErrorMatchers | None, definition: Definition) -> dict[str, Any]:

@@ -247,7 +247,7 @@ def _build_message(
     try:
         app.amqp.send_task_message(CapturingProducer(messages.append), task.name, made, headers=headers, **routed)
     except EncodeError as error:
-        raise build_encode_error(task.name, error) from error
+        raise build_encode_error(app, task.name, made.body, error) from error
     message = messages[0].message
     name = _queue_name(task, queue, messages[0])
     return message if message.queue == name else replace(message, queue=name), expires

@@ -55,6 +55,7 @@ ROWS: dict[str, Callable[[Case], dict[str, Any]]] = {
     "max_replays": lambda case: {"max_replays": 1},
     "max_age": lambda case: {"max_age": 3600},
     "on_expired": lambda case: {"on_expired": "drop"},
+    "on_conflict": lambda case: {"on_conflict": "drop"},
     "on_dead": lambda case: {"on_dead": "block"},
     "max_in_flight": lambda case: {"max_in_flight": IN_FLIGHT},
     "lock": lambda case: {"lock": f"{case.name}:{{key}}"},
