@@ -292,6 +292,11 @@ _regen: Any
 
 def ensure_serializable(items: Sequence[Any], encoder: Callable[[Any], Any]) -> tuple[Any, ...]: ...
 
+# module: celery.utils.sysinfo
+
+def is_auto_concurrency(value: object) -> bool: ...
+def cpu_budget(use_cgroup_quota: bool = ...) -> Any: ...
+
 # module: celery.utils.threads
 
 get_ident: Callable[[], Any]

@@ -372,7 +372,11 @@ class Signature:
 
     def fill_defaults(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
         """Add the values of default factories to the dictionaries that stand for models in a complete call."""
-        return self.each(args, kwargs, fill_defaults)
+        return self.each(args, kwargs, fill_defaults) if self.has_factories else (tuple(args), dict(kwargs))
+
+    def write_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Return a complete call as its message would carry it."""
+        return self.fill_defaults(*self.write(args, kwargs))
 
     def each(
         self,

@@ -179,9 +179,18 @@ def complete(cls: JobClass, base: JobClass) -> Signature:
     return signature
 
 
+def find_refusal(task: Any) -> HarnessError | None:
+    """Return the definition error of an invalid job. This completes the checks of its definition."""
+    try:
+        _ = task.is_job and task.signature_of_handler
+    except HarnessError as error:
+        return error
+    return None
+
+
 def get_sent_parameters(task: Any) -> Mapping[str, inspect.Parameter]:
     """Return the parameters that a job's messages carry, also before the types in its hints are defined."""
-    outline: Signature | None = task._outline
+    outline: Signature | None = getattr(task, "_outline", None)
     return (read_signature(task.run) if outline is None else outline.sent).parameters
 
 
