@@ -17,7 +17,9 @@ VIEW, PAYLOAD = Permission.view, Permission.view_payload
 
 @pytest.fixture
 def console(start):
-    made = start(track=["*"], history="ids", history_no_arguments=["hidden"], history_identifiers=["!batch_id"])
+    made = start(
+        track=["*"], history="ids", history_no_arguments=["hidden"], history_identifiers=["account", "!batch_id"]
+    )
 
     @made.celery.task(name="mail", shared=False)
     def mail(order_id, label=None, password=None, batch_id=None): ...
