@@ -1,7 +1,7 @@
 """Postpone a session's `after_commit` listeners until the job has committed."""
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
@@ -50,9 +50,6 @@ class _DeferredEvent:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._listeners, name)
-
-    def __iter__(self) -> Iterator[Callable[..., object]]:
-        yield from self._listeners
 
     def __call__(self, session: Session) -> None:
         if self._on_event is not None:

@@ -90,9 +90,10 @@ def list_queued(session: Session, *, with_values: bool) -> set[object]:
     `with_values` adds the other entries of `session.info`. A session without commit listeners has no marks.
     """
     dispatch: Any = session.dispatch
-    if all(map(is_ours, (*dispatch.after_commit, *dispatch.before_commit))):
+    after, before = dispatch.after_commit, dispatch.before_commit
+    own = (*after.listeners, *before.listeners)
+    if all(map(is_ours, (*own, *after.parent_listeners, *before.parent_listeners))):
         return set()
-    own = (*dispatch.after_commit.listeners, *dispatch.before_commit.listeners)
     marks: set[object] = {id(listener) for listener in own if not is_ours(listener)}
     marks |= {(key, id(value), _count_items(value)) for _, key, value in _list_collections(session) if value}
     if with_values:

@@ -11,7 +11,6 @@ from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
 from harness.db.dbapi.drivers import TxStatus, get_status
-from harness.db.listeners import add_listener
 from harness.transaction.before_commit import flush_as_commit, flush_inside_wrapper, list_listeners_to_precede_flush
 from harness.transaction.emulation.after_commit import defer_after_commit
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
@@ -119,7 +118,6 @@ class SessionsObserver(JobObserver):
             self._begun_by_jobs.discard(weakref.ref(session))
         queue = self.transaction.after_commit
         self.sessions[session] = defer_after_commit(session, queue, self._snapshots, self._before_expiry)
-        add_listener(session, "after_rollback", _check_rollback)
         attributes = vars(session)
         for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
             attributes[name] = partial(self._end_session, session, name)
@@ -277,14 +275,15 @@ class SessionsObserver(JobObserver):
     def _begin_for_queued(self) -> None:
         """Give the job something to commit in each session that has work for its listeners, but ran no statement."""
         sessions = {*self.sessions, *self.given}
-        with suppress(RuntimeError):  # there is no current scope
-            if self._registry is not None and self._registry.has():
-                sessions.add(get_sync_session(self._registry()))
+        if self._registry is not None:
+            with suppress(RuntimeError):  # there is no current scope
+                if self._registry.has():
+                    sessions.add(get_sync_session(self._registry()))
         for session in sessions:
             if session.in_transaction():
                 continue
             queued = list_queued(session, with_values=session not in self._ended)
-            if queued.difference(self._queued.get(session, ())):
+            if queued and queued.difference(self._queued.get(session, ())):
                 session.begin()
 
     def settle(self, *, implicit: bool) -> None:
@@ -338,7 +337,8 @@ class SessionsObserver(JobObserver):
         super()._keep_locks()
 
 
-def _check_rollback(session: Session) -> None:
+def check_rollback(session: Session) -> None:
+    """Listen to the `after_rollback` event of all sessions, and check those of the running job."""
     observer = (transaction := current_transaction()) and transaction.observer
     if isinstance(observer, SessionsObserver) and session in observer.sessions:
         observer.check_rollback(session)

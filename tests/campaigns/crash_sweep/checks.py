@@ -13,6 +13,7 @@ from psycopg2.extras import NamedTupleCursor
 from tests.rigs.workers import State
 
 #: Finds violations in one statement, and so in one snapshot. `pruned` lists jobs whose fences may be deleted.
+#: A job in parts ends with `job.commit()`, after which a kill leaves a dead letter under an ID of its own.
 VIOLATIONS = """
 SELECT job_id, coalesce(effects, 0) AS effects, f.state, coalesce(open, 0) AS open_letters, letters, rows
 FROM (SELECT job_id, count(*) AS effects FROM ledger GROUP BY job_id) l
@@ -20,7 +21,7 @@ FULL JOIN core.processed_jobs f USING (job_id)
 LEFT JOIN (SELECT job_id, count(*) AS letters, count(*) FILTER (WHERE resolved_at IS NULL) AS open
            FROM core.dead_letters GROUP BY job_id) d USING (job_id)
 LEFT JOIN (SELECT job_id, count(*) AS rows FROM core.inbox GROUP BY job_id) i USING (job_id)
-WHERE job_id NOT IN (SELECT job_id FROM pruned) AND (
+WHERE job_id NOT IN (SELECT job_id FROM pruned UNION SELECT job_id || '#after-commit' FROM parts) AND (
     coalesce(effects, 0) <> CASE WHEN f.state = 'done' AND f.consumer NOT LIKE '%/own_commits' THEN 1 ELSE 0 END
     OR (f.state = 'done' AND open > 0)
     OR (f.state IN ('waiting', 'claimed') AND rows IS NULL)
