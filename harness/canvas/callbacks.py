@@ -1,6 +1,6 @@
 """Send a job's callbacks after its outcome commits: links, the rest of its chain, its chord, and errbacks.
 
-`Callbacks.follow` runs again for every duplicate delivery, because the worker may have died right after the commit.
+`Callbacks.send` runs again for every duplicate delivery, because the worker may have died right after the commit.
 Callback IDs are deterministic, so the fence deduplicates a callback that is sent twice.
 """
 
@@ -58,7 +58,7 @@ class Callbacks:
         self.request = request
         self.job = FinishedJob(harness, task, delivery, request)
 
-    def follow(
+    def send(
         self, outcome: Outcome, error: BaseException | None = None, *, is_kept: bool = True, is_bystander: bool = False
     ) -> None:
         """Send the callbacks for `outcome`, then clear them from the request so that Celery does not resend them.

@@ -296,7 +296,7 @@ class Jobs(Assertions):
         if isinstance(self.bind, Session):
             self.bind.expire_all()
         self._async.refresh()
-        return Ran(job_id, name, cast(Outcome, current.outcome))
+        return Ran(job_id, name, cast(Outcome, current.decision.outcome))
 
     # Progress and cancellation
 

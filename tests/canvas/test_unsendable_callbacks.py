@@ -339,11 +339,11 @@ def test_unexpected_error_dead_letters_all_callbacks(
     copy = build_delivery(BrokerMessage(message, redelivered=False, worker="w"), "tests")
     for _ in range(2):
         step = {"task": "step", "args": [], "kwargs": {}, "options": {}}
-        callbacks.Callbacks(operator, None, copy, Context(id=lead, callbacks=[step])).follow(Completed(1))
+        callbacks.Callbacks(operator, None, copy, Context(id=lead, callbacks=[step])).send(Completed(1))
     [letter] = state.letters()
     assert letter.payload["kwargs"]["callbacks"][0]["task"] == "step"
     assert (letter.reason, letter.payload["parent"]["job_id"]) == ("undecodable", lead)
-    callbacks.Callbacks(operator, None, copy, Context(id=lead)).follow(Completed(1))
+    callbacks.Callbacks(operator, None, copy, Context(id=lead)).send(Completed(1))
     assert len(state.letters()) == 1, "a job without callbacks leaves no dead letter"
 
 
@@ -379,7 +379,7 @@ def test_unsendable_callback_keeps_tenant_and_headers(operator, state, options):
     message = Message(b"[]", "application/json", "utf-8", {"id": "parent", "task": "step"}, {}, "jobs")
     delivery = build_delivery(BrokerMessage(message, redelivered=False), "tests")
     link = {"task": "step", "args": [], "kwargs": {}, "options": {"expires": INVALID_EXPIRES, **options}}
-    callbacks.Callbacks(operator, None, delivery, Context(id="parent", callbacks=[link])).follow(Completed(1))
+    callbacks.Callbacks(operator, None, delivery, Context(id="parent", callbacks=[link])).send(Completed(1))
     [dead_letter] = state.letters()
     assert dead_letter.tenant == "acme"
     assert json.loads(bytes(dead_letter.headers)).items() >= {"harness_tenant": "acme", "region": "eu"}.items()

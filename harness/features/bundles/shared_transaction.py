@@ -151,7 +151,7 @@ def run_shared(
         reply = job.report(Completed(job.result, times=times))
         yield position, reply, sum(times) + time.monotonic() - reporting
     for position, failed in result.failed.items():
-        jobs[position].current.error = failed.error
+        jobs[position].current.handler.error = failed.error
         yield position, jobs[position].report(failed.failure), time.monotonic() - started
 
 

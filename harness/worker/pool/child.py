@@ -7,7 +7,7 @@ it, so they cannot change it.
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import filterfalse
@@ -47,6 +47,7 @@ from harness.delivery.executor import Executor, may_be_turned_away, wait_if_earl
 from harness.delivery.job import Job
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.progress import Reporter
+from harness.delivery.running import Aftermath, Decision, HandlerRun, StartHook
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
 from harness.failures.failure import Failure, Kind, Reason, classify
 from harness.jobs import retries
@@ -58,7 +59,6 @@ from harness.observe.reports import build_event
 from harness.outcomes.outcome import Completed, Dead, Deferred, Duplicate, Expired, Outcome, Stale
 from harness.runtime import Runtime
 from harness.transaction.transaction import CURRENT
-from harness.transaction.types import ReturnedObjects
 from harness.worker.pool.hooks import call_hooks, get_tracer, pool_is_ending
 from harness.worker.reporting import monitoring
 
@@ -176,12 +176,12 @@ def record_message(
     received: BrokerMessage,
     failure: Failure,
     name: str | None,
-    follow: bool = True,
+    sends_errbacks: bool = True,
     orphan: OwnTransaction | None = None,
 ) -> tuple[int, Reply, float]:
     """Record the failure of a message that cannot run or whose process died. Returns the same as `trace_job`.
 
-    With `follow=False` the body is not decoded, so no errbacks are sent. `orphan` is the dead process's transaction,
+    Without `sends_errbacks` the body is not decoded. `orphan` is the dead process's transaction,
     which holds the job's fence until the server notices.
     """
     app = current_app._get_current_object()
@@ -189,7 +189,7 @@ def record_message(
     task: Any = app.tasks.get(name) if name else None
     spec = task.spec if task is not None and getattr(task, "is_job", False) else None
     delivery = build_delivery(received, harness.settings.service, spec.consumer if spec else None)
-    if follow:  # it may have callbacks, but the body is decoded only after the commit
+    if sends_errbacks:  # it may have callbacks, but the body is decoded only after the commit
         delivery = replace(delivery, has_callbacks=True)
     with untraced():  # there is no task's trace here, so each query would start one
         try:
@@ -200,11 +200,11 @@ def record_message(
             log.error("%s", error)
             return 0, Reply("unrecorded", str(error)), 0.0
         harness.report(build_event(delivery.arrival, outcome))
-    request = build_request(received, harness.accepts) if follow else None
+    request = build_request(received, harness.accepts) if sends_errbacks else None
     reply = _reply(outcome, None, 0.0)
     if request is not None:
         try:
-            Callbacks(harness, task, delivery, request).follow(outcome)
+            Callbacks(harness, task, delivery, request).send(outcome)
         except Unpublished as unsent:
             reply = Reply("unrecorded", str(unsent))
     if spec is not None:
@@ -238,30 +238,11 @@ class CurrentDelivery:
         self.ask_result = ask_result
         #: Whether the fence stores the result. A duplicate's hooks need it too.
         self.keeps_result = ask_result or receives_result(task)
-        #: None until it is committed.
-        self.outcome: Outcome | None = None
-        #: The handler's exception.
-        self.error: BaseException | None = None
-        #: The exception of `before_start`, which keeps the attempt from calling the handler.
-        self.start_error: BaseException | None = None
-        #: The request that `before_start` saw, with whatever it has stored there.
-        self.start_request: Context | None = None
-        self.unrecorded: Unrecorded | Unpublished | None = None
-        self.followed = False
-        self.after_failure: Callable[[], None] | None = None
-        #: Whether PostgreSQL was unavailable for a while.
-        self.held = False
-        #: Whether the failure or retry hooks have run.
-        self._hooks_called = False
-        self._begun = False
-        self._is_handler_called = False
-        #: Whether the fence has the result that the callbacks need.
-        self._is_result_kept = True
+        self.start = StartHook()
+        self.handler = HandlerRun()
+        self.decision = Decision()
+        self.aftermath = Aftermath()
         self._reporter: Reporter | None = None
-        #: Whether a handler with `atomic=False` has ended by raising `Ignore`.
-        self._ignored = False
-        self._attempted: Completed | Failure | None = None
-        self._loaded: ReturnedObjects | None = None
 
     def screen(self) -> Outcome | None:
         """Let the job's options settle a delivery that has just arrived, before Celery reports it as started."""
@@ -269,22 +250,23 @@ class CurrentDelivery:
         args = self.request["args"]
         kwargs = self.request["kwargs"]
         outcomes = (step.before_trace(context, args, kwargs) for step in self.task.spec.steps)
-        self.outcome = next((outcome for outcome in outcomes if outcome is not None), None)
+        self.decision.outcome = outcome = next((outcome for outcome in outcomes if outcome is not None), None)
         self.delivery = context.delivery
-        if self.outcome is not None:
-            self.harness.report(build_event(self.delivery.arrival, self.outcome))
-            self.follow(Context(self.request))
-        return self.outcome
+        if outcome is not None:
+            self.harness.report(build_event(self.delivery.arrival, outcome))
+            self.send_callbacks(Context(self.request))
+        return outcome
 
     def trace(self, attempted: Completed | Failure | None = None) -> Reply:
         """Run the delivery inside Celery's tracer.
 
         `attempted` is its result in a shared transaction, in which case the handler is not called again.
         """
+        decision = self.decision
         started = time.monotonic()
         delivery = self.delivery
         request = self.request
-        self._attempted = attempted
+        decision.attempted = attempted
         if isinstance(attempted, Completed):
             started -= sum(attempted.times or ())
         args = request["args"]
@@ -294,29 +276,29 @@ class CurrentDelivery:
             delay = max(0.0, time.time() - delivery.sent_at.timestamp())  # the sender's clock may be ahead
         with CURRENT_DELIVERY.set(self):
             _run_in_celery(self.task, request["id"], args, kwargs, request)
-            if self.outcome is None and self.unrecorded is None:
+            if decision.outcome is None and decision.unrecorded is None:
                 # A hook or the result backend raised before the tracer reached the handler.
-                own = self.start_request or Context(request, called_directly=False)
+                own = self.start.request or Context(request, called_directly=False)
                 with contextlib.suppress(Unrecorded), as_current(self.task, own):
                     self.decide(args, kwargs)
-            if not self.followed:
-                self.follow(Context(request))
-            if isinstance(self.outcome, (Dead, Deferred)):
+            if not self.aftermath.has_sent_callbacks:
+                self.send_callbacks(Context(request))
+            if isinstance(decision.outcome, (Dead, Deferred)):
                 self.call_hooks(Context(request), None, traced=False)
-            if self.outcome is None or self.unrecorded is not None:
-                return Reply("unrecorded", str(self.unrecorded), held=self.held)
-            return _reply(self.outcome, self.error, time.monotonic() - started, delay, self.held)
+            if decision.outcome is None or decision.unrecorded is not None:
+                return Reply("unrecorded", str(decision.unrecorded), held=decision.is_held)
+            return _reply(decision.outcome, self.handler.error, time.monotonic() - started, delay, decision.is_held)
 
     def is_turned_away(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
         """Settle a message that no hook would follow, before a status that `before_start` writes could stand for ever.
 
         That is one of a dead job, one that reuses an ID, or a duplicate whose result is unknown. Raises Unrecorded.
         """
-        if self._attempted or not may_be_turned_away(self.harness.build_context(self.delivery, self.task.spec)):
+        if self.decision.attempted or not may_be_turned_away(self.harness.build_context(self.delivery, self.task.spec)):
             return False
         self.decide(args, kwargs)
-        self._begun = False  # the tracer has yet to call the task, and gets the outcome from `run`
-        match self.outcome:
+        self.decision.is_begun = False  # the tracer has yet to call the task, and gets the outcome from `run`
+        match self.decision.outcome:
             case Stale() | Dead(Reason.conflict):
                 return True
             case Duplicate(stored):
@@ -325,21 +307,21 @@ class CurrentDelivery:
 
     def begins(self, task: object) -> bool:
         """Return whether this call of `task` starts the delivery, as opposed to being a nested call."""
-        return self.task is task and not self._begun
+        return self.task is task and not self.decision.is_begun
 
     def run(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Run the executor, and pass the outcome to the tracer as a return value or an exception."""
-        self._begun = True
-        if self.outcome is None:
+        self.decision.is_begun = True
+        if self.decision.outcome is None:
             self.decide(args, kwargs)
-        self.follow()
-        match self.outcome:
-            case Completed() if self._ignored:
+        self.send_callbacks()
+        match self.decision.outcome:
+            case Completed() if self.handler.is_ignored:
                 raise Ignore
             case Completed(result):
                 return result
-            case Duplicate() if self.start_error is not None:  # as on Celery, no hook reports a success
-                log.warning("before_start raised %r for a duplicate of job %s", self.start_error, self.request["id"])
+            case Duplicate() if self.start.error is not None:  # as on Celery, no hook reports a success
+                log.warning("before_start raised %r for a duplicate of job %s", self.start.error, self.request["id"])
                 raise Ignore
             case Duplicate(stored):
                 if not _has_result(stored) and has_success_hook(self.task):
@@ -348,19 +330,20 @@ class CurrentDelivery:
             case Stale() | Dead(Reason.conflict) | Expired():
                 raise Ignore
             case Deferred(_, delay, failure):
-                raise Retry(failure.message, self.error, when=delay)
+                raise Retry(failure.message, self.handler.error, when=delay)
             case Dead(reason, _, failure):
-                if isinstance(self.error, Exception):
-                    raise self.error
+                if isinstance(self.handler.error, Exception):
+                    raise self.handler.error
                 raise build_error(reason, failure)
         raise AssertionError("a delivery that was decided has an outcome")
 
     def decide(self, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
-        """Run the executor and set `outcome`. Raises Unrecorded."""
-        self._begun = True
-        if isinstance(self._attempted, Completed):
-            self.outcome = self._attempted
-            self.harness.report(build_event(self.delivery.arrival, self.outcome, sum(self.outcome.times or ())))
+        """Run the executor and set the decision's outcome. Raises Unrecorded."""
+        decision = self.decision
+        decision.is_begun = True
+        if isinstance(attempted := decision.attempted, Completed):
+            decision.outcome = attempted
+            self.harness.report(build_event(self.delivery.arrival, attempted, sum(attempted.times or ())))
             return
         started = time.perf_counter()
         harness = self.harness
@@ -371,37 +354,39 @@ class CurrentDelivery:
         call = HandlerCall(
             args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit
         )
-        call.is_stopped = self.start_error is not None
+        call.is_stopped = self.start.error is not None
         context.decode = partial(decode_arguments, harness.app, delivery.arrival.message)
         try:
-            self.outcome = Executor(context, self._attempted or call).run()
+            decision.outcome = Executor(context, attempted or call).run()
         except Unrecorded as error:
-            self.unrecorded = error
+            decision.unrecorded = error
             raise
         if context.delivery.relayed and not delivery.relayed:
             # A lost connection or a checkpoint gave the job an inbox row, which is deleted after its callbacks.
             self.delivery = replace(delivery, redelivered=True)
-        if isinstance(self.outcome, Dead) and self.outcome.reason is Reason.crashed:
-            self.error = None  # the error belongs to an earlier run, whose connection was lost
-        harness.report(build_event(delivery.arrival, self.outcome, time.perf_counter() - started))
+        if isinstance(decision.outcome, Dead) and decision.outcome.reason is Reason.crashed:
+            self.handler.error = None  # the error belongs to an earlier run, whose connection was lost
+        harness.report(build_event(delivery.arrival, decision.outcome, time.perf_counter() - started))
 
-    def follow(self, request: Context | None = None) -> None:
+    def send_callbacks(self, request: Context | None = None) -> None:
         """Send the callbacks and store the result. Called once per delivery. `request` defaults to the task's."""
-        self.followed = True
-        if self.outcome is None:
+        handler = self.handler
+        outcome = self.decision.outcome
+        self.aftermath.has_sent_callbacks = True
+        if outcome is None:
             return
-        needs_result = self.ask_result and not self._ignored
-        if isinstance(self.outcome, Completed) and not needs_result:
+        needs_result = self.ask_result and not handler.is_ignored
+        if isinstance(outcome, Completed) and not needs_result:
             return
         request = self.task.request if request is None else request
         callbacks = Callbacks(self.harness, self.task, self.delivery, request)
-        callbacks.job.loaded = self._loaded
-        is_kept = self._is_result_kept or not isinstance(self.outcome, Completed)
-        is_bystander = not (self._is_handler_called or self.delivery.suspicious)
+        callbacks.job.loaded = handler.loaded
+        is_kept = handler.is_result_kept or not isinstance(outcome, Completed)
+        is_bystander = not (handler.is_called or self.delivery.suspicious)
         try:
-            callbacks.follow(self.outcome, self.error, is_kept=is_kept, is_bystander=is_bystander)
+            callbacks.send(outcome, handler.error, is_kept=is_kept, is_bystander=is_bystander)
         except Unpublished as error:
-            self.unrecorded = error
+            self.decision.unrecorded = error
 
     def get_reporter(self) -> Reporter:
         if self._reporter is None:
@@ -411,17 +396,19 @@ class CurrentDelivery:
         return self._reporter
 
     def call_hooks(self, request: Context, raised: Exception | None, *, traced: bool = True) -> bool:
-        if self._hooks_called or self.outcome is None:
+        outcome = self.decision.outcome
+        if self.aftermath.has_called_hooks or outcome is None:
             return False
-        self._hooks_called = call_hooks(self.task, request, self.outcome, raised or self.error, traced=traced)
-        return self._hooks_called
+        error = raised or self.handler.error
+        self.aftermath.has_called_hooks = call_hooks(self.task, request, outcome, error, traced=traced)
+        return self.aftermath.has_called_hooks
 
     def _get_hold_timeout(self, started: float) -> float:
         """Return the seconds to hold the message while PostgreSQL is unavailable.
 
         This is at most half the remaining time limit, because reaching the limit would use up an attempt.
         """
-        self.held = True
+        self.decision.is_held = True
         hold = self.harness.settings.timeouts.outage_hold
         hard, soft = self.task.request.timelimit or (None, None)
         limits = [limit for limit in (hard or self.task.time_limit, soft or self.task.soft_time_limit) if limit]
@@ -433,8 +420,8 @@ class CurrentDelivery:
         is_withheld = result is not None and ignores_result(self.task, self.request)
         if not self.ask_result and (is_withheld or step.is_surely_larger(result, _MAX_HOOK_RESULT_BYTES)):
             return None
-        encoded = b"" if self._ignored else step.encode_result(result)
-        self._is_result_kept = bool(encoded)
+        encoded = b"" if self.handler.is_ignored else step.encode_result(result)
+        self.handler.is_result_kept = bool(encoded)
         if self.delivery.has_callbacks:
             return encoded
         return encoded if encoded and (self.ask_result or len(encoded) <= _MAX_HOOK_RESULT_BYTES) else None
@@ -446,30 +433,32 @@ class CurrentDelivery:
 
     def invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Session, job: Job) -> Any:
         """Call the handler with validated arguments, and remember what it raises."""
-        self.error = None
-        self._is_handler_called = True
+        handler = self.handler
+        handler.error = None
+        handler.is_called = True
         if self.delivery.has_callbacks and (transaction := CURRENT.get()) is not None:
-            self._loaded = transaction.get_loaded_values()
-        if self.start_error is not None:
-            self.error = self._explain_start_error(self.start_error)
-            raise self.error
+            handler.loaded = transaction.get_loaded_values()
+        if self.start.error is not None:
+            handler.error = self._explain_start_error(self.start.error)
+            raise handler.error
         try:
             return self.prepare_result(self.task.invoke(args, kwargs, session, job))
         except BaseException as error:
             # Its commits stand, so the job is done. With callbacks it would strand them, and remains a failure.
-            self._ignored = isinstance(error, Ignore) and not (self.task.spec.atomic or self.delivery.has_callbacks)
-            if self._ignored:
+            may_ignore = not (self.task.spec.atomic or self.delivery.has_callbacks)
+            handler.is_ignored = may_ignore and isinstance(error, Ignore)
+            if handler.is_ignored:
                 return None
             if isinstance(error, Ignore) and not error.args:
                 error.args = (_IGNORE_ADVICE,)
-            self.error = error
-            if self.after_failure is not None:
-                self.after_failure()
+            handler.error = error
+            if handler.after_failure is not None:
+                handler.after_failure()
             raise
 
     def _explain_start_error(self, error: BaseException) -> BaseException:
         """Return the error with which an exception of `before_start` fails the attempt."""
-        if self.held:  # the hook has probably met the same outage, which must not use an attempt
+        if self.decision.is_held:  # the hook has probably met the same outage, which must not use an attempt
             waits = NotReady("before_start failed during an outage")
             waits.__cause__ = error
             return waits

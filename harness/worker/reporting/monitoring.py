@@ -154,8 +154,8 @@ class _NoPayload(logging.Filter):
         if record.msg is LOG_SUCCESS:
             return False  # the harness logs its own `completed` line
         shown = dict.fromkeys(self.QUOTES, "…")
-        if isinstance(current.outcome, (Deferred, Dead)):
-            shown["exc"] = current.outcome.failure.error_type
+        if isinstance(outcome := current.decision.outcome, (Deferred, Dead)):
+            shown["exc"] = outcome.failure.error_type
         record.args = {key: shown.get(key, value) for key, value in record.args.items()}
         record.data = record.args
         # The traceback ends with the error's text; the dead letter has it.

@@ -71,7 +71,7 @@ def test_unbuilt_callback_is_never_advised_to_be_resent(console, place, shell, r
     message = Message(b"[]", "application/json", "utf-8", {"id": "charge", "task": "pay"}, {}, "jobs")
     delivery = build_delivery(BrokerMessage(message, redelivered=True), SERVICE)
     request = Context(id="charge", chain=[{"task": "pay", "args": [], "kwargs": {}, "options": {}}])
-    Callbacks(console.harness, None, delivery, request).follow(Duplicate(result))
+    Callbacks(console.harness, None, delivery, request).send(Duplicate(result))
     assert place.run("UPDATE core.dead_letters SET error_message = 'other words' RETURNING error_type") == [
         (error_type,)
     ]
