@@ -19,6 +19,7 @@ bench.peers = $(RUN) benchmarks.peers $(PUBLISH) ## Compare with other job queue
 bench.rehearsal = $(RUN) benchmarks.rehearsal $(PUBLISH) ## Measure how long the rehearsal of a job with ten faults takes (1 min)
 bench.relay = $(RUN) benchmarks.relay $(PUBLISH) ## Measure the relay's latency and throughput (5 min per broker)
 bench.scale = $(RUN) benchmarks.scale $(call option,--rows,ROWS) $(PUBLISH) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
+bench.senders = $(RUN) benchmarks.senders $(PUBLISH) ## Race 1,000 requests against the tasks that they send, on Django and FastAPI (2 min) [ARGS="--requests 100"]
 bench.stalls = $(RUN) benchmarks.stalls $(PUBLISH) ## Measure jobs behind many tenants, a backlog, a fan-out, a lock and a long snapshot (5 min)
 bench.steady = $(RUN) benchmarks.steady $(PUBLISH) ## Measure the CPU time and statements of a job at ten a second (6 min) [ARGS="--revision HEAD~1"]
 bench.throughput = $(RUN) benchmarks $(PUBLISH) ## Compare jobs with plain Celery in each profile (45 min) [ARGS="--profile bare"]

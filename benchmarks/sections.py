@@ -50,6 +50,11 @@ SECTIONS = {
         "Killed workers",
         "A whole worker is killed during a backlog of short tasks on Redis. These are samples, not upper bounds.",
     ),
+    "senders": Section(
+        "benchmarks.senders",
+        "Sending before the commit",
+        "Each request inserts an order, calls `.delay()`, and commits 50 ms later. The task reads that order.",
+    ),
     "peers": Section(
         "benchmarks.peers",
         "Other job queues",
@@ -106,6 +111,7 @@ PUBLISHED = {
     "no-broker": ["--only=default", "--only=throughput", "--only=latency"],
     "footprint": ["--elected", "--seconds=10"],
     "kills": [],
+    "senders": [],
     "failing": [],
     "waiting": [],
     "limits": ["--broker=redis"],

@@ -51,7 +51,7 @@ class Demo:
             self.replay()
             self.send("duplicates, later", self.plan.late_duplicates)
             self.settle()
-            return differences(self.plan, self.state, self.outcomes()) + self.run_import()
+            return differences(self.plan, self.state, self.outcomes()) + self.run_import() + self.race_a_commit()
 
     def prepare(self) -> None:
         """Create the tables, and an account for each repository but one."""
@@ -106,6 +106,22 @@ class Demo:
         result = f"the import was killed {kills} times and wrote {rows} rows, {rows - distinct} of them twice"
         self.view.echo(result)
         return [] if rows == distinct == ROWS else [result]
+
+    def race_a_commit(self) -> list[str]:
+        """Send a job a second before its row is committed, as a request may, and return any difference."""
+        with self.harness.database.begin() as session:
+            session.execute(text("CREATE TABLE orders (id int, shipped boolean DEFAULT false)"))
+        with self.harness.database.begin() as session:
+            session.execute(text("INSERT INTO orders VALUES (1)"))
+            self.app.tasks["github_ledger.ship"].delay(1)
+            time.sleep(1)
+        self.sent += 1
+        self.settle()
+        with self.harness.database.begin() as session:
+            is_shipped = session.scalar(text("SELECT shipped FROM orders"))
+        result = f"a job that was sent a second before its order's commit {'shipped' if is_shipped else 'missed'} it"
+        self.view.echo(result)
+        return [] if is_shipped else [result]
 
     def send(self, what: str, messages: Iterable[Message]) -> None:
         """Publish the messages without waiting for their results."""

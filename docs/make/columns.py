@@ -128,6 +128,8 @@ _OF_TABLE = {
         "letter_id": "The dead letter being replayed.",
         "relay_error": "Why the row was not published, such as `waits for its turn`.",
         "created_at": "When the job began to wait.",
+        "sender": "The open transaction that sent the job, while the job waits for its end.",
+        "sender_until": "When that wait ends in any case.",
         "lease_token": "With `harness://`: the worker that leased the row last.",
     },
     "feeds": {

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from examples.github_ledger.app import Delivery, app, book, harness
 from harness import Job, Policy, backoff
 
-__all__ = ["app", "fails_always", "fails_twice", "harness", "import_stars", "kills_its_process"]
+__all__ = ["app", "fails_always", "fails_twice", "harness", "import_stars", "kills_its_process", "ship"]
 
 SERVICE = os.environ.get("DEMO_SERVICE", "github_ledger_demo")
 SCHEMA = os.environ.get("DEMO_SCHEMA", "core")
@@ -42,6 +42,12 @@ def import_stars(rows: int) -> None:
                 session.execute(text("INSERT INTO stars VALUES (:number)"), {"number": number})
         if is_new and number in (rows // 3, 2 * rows // 3):
             os.kill(os.getpid(), signal.SIGKILL)
+
+
+@harness.job(name="github_ledger.ship")
+def ship(session: Session, order_id: int) -> None:
+    """Update a row that the sender has not committed yet."""
+    session.execute(text("UPDATE orders SET shipped = true WHERE id = :id"), {"id": order_id})
 
 
 @harness.job(name="github_ledger.fails_twice")

@@ -21,6 +21,7 @@ from harness.brokers.postgresql import LOWEST_FIRST, get_priority_order, is_post
 from harness.core.durations import clamp_time
 from harness.core.ids import uuid7_time
 from harness.core.job_ids import CONVERTED_ID, normalize_id
+from harness.core.senders import parse_names
 from harness.core.text import bounded
 lazy from harness.delivery.types import Delivery  # both load SQLAlchemy
 lazy from harness.store.inbox import Arrival
@@ -29,6 +30,8 @@ lazy from harness.store.inbox import Arrival
 CORRELATION = "harness_correlation_id"
 ORDERING_KEY = "harness_ordering_key"
 SENT_AT = "harness_sent_at"
+#: The names of the transactions in which the sender had uncommitted writes: see `harness.core.senders`.
+SENT_IN = "harness_sent_in"
 TENANT = "harness_tenant"
 #: On a plain task: the Unix time at which this very message was sent. Unlike `SENT_AT`, it decides nothing.
 QUEUED_AT = "harness_queued_at"
@@ -196,6 +199,7 @@ def build_delivery(
         capped=CAPPED in marks and from_relay,
         is_copy=COPY in marks and not from_relay,
         converted_id=job_key(raw_id, b"") if CONVERTED_ID in headers and headers[CONVERTED_ID] == raw_id else None,
+        senders=parse_names(headers[SENT_IN]) if SENT_IN in headers else (),
         redelivered=received.redelivered,
         eta=None if eta is None or "eta" in ignored else parse_timestamp(eta),
         expires=None if expires is None or "expires" in ignored else parse_timestamp(expires),

@@ -16,7 +16,7 @@ from harness.db.errors import is_lock_timeout
 from harness.delivery.attempt import Attempt
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Failed, Held, Result, Rollback
-from harness.delivery.protocol import check_age, take_ownership
+from harness.delivery.protocol import check_age, explain_refusal, take_ownership
 from harness.failures.failure import Failure, Kind
 from harness.outcomes.outcome import Duplicate, Outcome, Stale
 from harness.store.fence import FenceState
@@ -64,9 +64,10 @@ class ClaimedAttempt(Attempt):
         sql = DirectSql.of(session)
         if sql.is_ambiguous(self.key.job_id + self.key.consumer):
             return self.reject_ambiguous_key()
-        held = take_ownership(context, sql, FenceState.CLAIMED)
+        check = context.build_sender_check(sql, context.delivery)
+        held = take_ownership(context, sql, FenceState.CLAIMED, check=check)
         if not isinstance(held, Held):
-            return None if self._claim_sent and self._find_own_claim(session) else held
+            return None if self._claim_sent and self._find_own_claim(session) else explain_refusal(held, check)
         self.row = held.row
         self.progress = Checkpoint.decode(held.checkpoint)
         if not self.progress.number and (late := check_age(context, sql, held.row)):

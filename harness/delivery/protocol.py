@@ -22,6 +22,7 @@ from harness.delivery.context import (
     Failed,
     FenceContended,
     Held,
+    MayBeEarly,
     NotOwner,
     OutOfTurn,
     Result,
@@ -32,7 +33,7 @@ from harness.delivery.types import parse_claim_number, with_row
 from harness.failures.failure import Failure, Kind
 from harness.outcomes.outcome import Deferred, Duplicate, Stale
 from harness.store.audit import Action
-from harness.store.fence import FenceRequest, FenceState, Key, Taken
+from harness.store.fence import FenceRequest, FenceState, Key, SenderCheck, Taken
 from harness.store.inbox import InboxRow
 from harness.store.leases.holders import RUN
 from harness.store.ordering import Turn
@@ -58,6 +59,7 @@ def take_ownership(
     is_patient: bool = False,
     needs_message: bool = True,
     tripwire: Support | None = None,
+    check: SenderCheck | None = None,
 ) -> Held | NotOwner | OutOfTurn:
     """Take the fence as `state`, then the ordering key and the inbox row. Unless that succeeds, roll back.
 
@@ -65,7 +67,7 @@ def take_ownership(
     it waits for `fence_wait` seconds and then raises a plain lock timeout. A job that `is_running`, between two
     checkpoints, waits in the same way, and keeps its turn although an earlier job has been replayed. Its row is only
     locked, so that the next checkpoint need not store the message again. Unless the caller `needs_message`, a row that
-    stays is not read whole either.
+    stays is not read whole either. With `check`, `NotOwner` may also mean that a sender is open: see `explain_refusal`.
     """
     delivery = context.delivery
     remember = context.timeouts.remember
@@ -73,7 +75,7 @@ def take_ownership(
     timeouts = context.timeouts.for_transaction(sql, time_limit, None if waits else CONTENDED_MS)
     digest = delivery.arrival.digest
     generation = delivery.generation
-    request = FenceRequest(delivery.key, state, delivery.relayed, digest, remember, timeouts, result, tripwire)
+    request = FenceRequest(delivery.key, state, delivery.relayed, digest, remember, timeouts, result, tripwire, check)
     try:
         if generation is None:
             taken = context.store.fence.acquire(sql, request)
@@ -85,6 +87,11 @@ def take_ownership(
         if waits or error.orig is None or not is_lock_timeout(error):
             raise
         raise FenceContended(error.statement, error.params, error.orig, error.hide_parameters) from error
+
+
+def explain_refusal(refusal: NotOwner | OutOfTurn, check: SenderCheck | None) -> Result:
+    """Return the result of an attempt for which `take_ownership` was called with `check`, and took nothing."""
+    return MayBeEarly() if check and isinstance(refusal, NotOwner) else refusal
 
 
 def _start_enqueued(context: Context, sql: DirectSql, request: FenceRequest) -> Taken | None:

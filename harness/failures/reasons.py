@@ -336,6 +336,10 @@ UNSTORABLE_ADVICE = Advice(
     "job has run. If the database itself lacks the character, use another ID or name.",
 )
 #: Starts the message of a job that was rejected because the client encoding lacks a character of its fence's key.
+WAITED_FOR_SEND = (
+    "The tasks that this job has sent start only after it commits. To wait for one, send it inside "
+    "`with harness.send_immediately():`, or use a chain."
+)
 UNSTORABLE_KEY = "Do not replay: the ID or task name cannot be stored."
 
 

@@ -12,7 +12,7 @@ from harness.canvas.builtins import BUILTIN_JOBS
 from harness.failures.frames import note_job_file
 from harness.runtime import Runtime, has_harness, is_job
 lazy from harness.jobs import beat
-lazy from harness.jobs.send.send_task import wrap_send_task
+lazy from harness.jobs.send.send_task import watch_senders
 
 #: The app's attribute that lists what its first job installs.
 _WAITING = "harness_on_first_job"
@@ -49,7 +49,7 @@ def note_job(app: Celery, task: type[Task]) -> None:
     if _is_own_job(task):
         note_job_file(getattr(sys.modules.get(task.__module__), "__file__", None))
         note_job_file(getattr(getattr(inspect.unwrap(task.run), "__code__", None), "co_filename", None))
-        wrap_send_task()
+        watch_senders()
         for install in app.__dict__.pop(_WAITING, ()):  # `app` may be a proxy
             install()
 

@@ -3,10 +3,11 @@
 from collections.abc import Iterator
 from itertools import islice
 
-from celery.exceptions import MaxRetriesExceededError, Retry
+from celery.exceptions import MaxRetriesExceededError, Retry, SoftTimeLimitExceeded
 from celery.exceptions import TimeoutError as ResultTimeout
 
 from harness.core.errors import RetryLater, TransactionRefused
+from harness.failures.reasons import WAITED_FOR_SEND
 from harness.jobs.options.option import warn_once
 from harness.transaction.changes import MAX_LINKS
 from harness.transaction.transaction import JobTransaction
@@ -27,14 +28,10 @@ _RETRY_AFTER_COMMIT = (
     "keep it, pass atomic=False in place of defer_commits=True, or call job.checkpoint(state) instead of commit() "
     'unless the job has effects="external". To undo it and wait, raise harness.NotReady.'
 )
-_WAITED_FOR_SEND = (
-    "The tasks that this job has sent start only after it commits. To wait for one, send it inside "
-    "`with harness.send_immediately():`, or use a chain."
-)
 
 
 def advise_on_failure(transaction: JobTransaction, error: BaseException) -> None:
-    """Warn of the changes that `error` rolls back, and add the fix to the timeout of a wait for a deferred task.
+    """Warn of the changes that `error` rolls back, and add the fix to a timeout that follows a deferred send.
 
     Raises:
         TransactionRefused: `error` is a retry that would undo a `commit()` of the handler.
@@ -53,8 +50,8 @@ def advise_on_failure(transaction: JobTransaction, error: BaseException) -> None
     if is_plain_retry and has_django_write and isinstance(error, Retry):  # a plain task has no RetryLater
         warn_once(f"Job {task} {_ATTEMPT_WRITE}")
     for reason in reasons if changes.has_sent else ():
-        if type(reason) is ResultTimeout and _WAITED_FOR_SEND not in str(reason):
-            reason.args = (f"{reason} {_WAITED_FOR_SEND}".lstrip(),)
+        if type(reason) in (ResultTimeout, SoftTimeLimitExceeded) and WAITED_FOR_SEND not in str(reason):
+            reason.args = (f"{reason} {WAITED_FOR_SEND}".lstrip(),)
 
 
 def _follow_reasons(error: BaseException | None) -> Iterator[BaseException]:

@@ -192,8 +192,8 @@ _NAMES: dict[type[Event], tuple[str, int]] = {
     outcome.Swept: ("swept", logging.INFO),
     outcome.AlertSent: ("alert_sent", logging.INFO),
 }
-#: Waits for a unique key or a limit, which are no cause for a warning.
-_ROUTINE_WAITS = ("Unique", "Debounced", "Held")
+#: Waits for a unique key, a limit or a sender, which are no cause for a warning.
+_ROUTINE_WAITS = ("Unique", "Debounced", "Held", "Sender")
 #: Fields that may quote the payload or are too long for a log line.
 _LEFT_OUT = ("message", "traceback", "delays", "age", "is_expected", "is_dead")
 _FIRST = ("job_id", "task", "attempt", "correlation_id")

@@ -32,6 +32,8 @@ class Wait(StrEnum):
     """Its next check, after `NotReady`."""
     time = "time"
     """Its ETA."""
+    sender = "sender"
+    """The end of the transaction that sent it."""
     turn = "turn"
     """An earlier job with its ordering key."""
     lease = "lease"
@@ -61,6 +63,7 @@ WAIT_NAMES = {
     Wait.attempt: WaitNames("retrying", "retry", "waiting"),
     Wait.ready: WaitNames("retrying", "retry", "waiting"),
     Wait.time: WaitNames("scheduled", "schedule", "waiting"),
+    Wait.sender: WaitNames("held", "sender", "waiting"),
     Wait.turn: WaitNames("held", "ordering_key", "waiting"),
     Wait.lease: WaitNames("held", "lease", "waiting"),
     Wait.pause: WaitNames("held", "pause", "waiting"),

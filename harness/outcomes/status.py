@@ -55,8 +55,9 @@ class JobStatus:
         progress: The last report of its latest attempt.
         result: The return value of a job that is done, as decoded from JSON.
         error: The type and message of the latest failure, unless the job is done.
-        waiting_for: For a waiting job: "worker", "schedule", "retry", "pause", "ordering_key", "broker" if the broker
-            does not accept its message, or the name of a lock or limit, such as "lock:account:7".
+        waiting_for: For a waiting job: "worker", "schedule", "retry", "pause", "ordering_key", "sender" for the
+            transaction that sent it, "broker" if the broker does not accept its message, or the name of a lock or
+            limit, such as "lock:account:7".
         attempts: The attempts so far, including one that is running.
         worker: The worker of the latest attempt.
         started_at: When the first attempt started.

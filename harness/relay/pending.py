@@ -10,6 +10,7 @@ from harness.relay.orphaned_leases import ABANDONED_AFTER
 from harness.schema.relay_error import IS_PARKED, IS_WAITER, PARKED_KIND
 from harness.schema.tables import DUE, Tables, outbox_service
 from harness.store.monitoring.survey import Question, Survey
+from harness.store.senders import IS_FOLLOWED, Senders
 
 #: Seconds between the surveys of an idle relay that no job depends on, if it would otherwise poll twice in that time.
 IDLE_POLL = 1.0
@@ -26,6 +27,7 @@ class Pending:
         waiters: A row waits for a lock or a limit.
         leases: A lease has expired.
         feeds: A feed has stopped, or a broadcast has expired.
+        senders: A row waits for the transaction that sent it. `SenderWatch` follows those by itself.
     """
 
     due_in: float = 0.0
@@ -34,6 +36,7 @@ class Pending:
     waiters: bool = True
     leases: bool = True
     feeds: bool = True
+    senders: bool = True
 
     @property
     def has_upkeep(self) -> bool:
@@ -43,7 +46,7 @@ class Pending:
     @property
     def is_idle(self) -> bool:
         """Whether nothing is due, now or within `IDLE_POLL`."""
-        return not self.has_upkeep and self.due_in > IDLE_POLL
+        return not (self.has_upkeep or self.senders) and self.due_in > IDLE_POLL
 
 
 EVERYTHING = Pending()
@@ -86,6 +89,7 @@ class RelaySurvey:
             waiters=bool(found["waiters"]),
             leases=bool(found["leases"]),
             feeds=bool(found["feeds"] or found["broadcasts"]),
+            senders=bool(found["senders"]),
         )
 
 
@@ -100,6 +104,7 @@ def _build_questions(tables: Tables) -> dict[str, Question]:
 
     next_due = f"least({select_first(DUE)}, {select_first(DUE, service='outbox')})"
     first_turn = select_first("available_at", f"{IS_PARKED} AND {PARKED_KIND} = 'turn'")
+    first_sender = select_first("sender_until", IS_FOLLOWED)
     catalog = f"SELECT run FROM {workers} WHERE service = %(service)s || '/tasks' AND {IS_CURRENT} ORDER BY seen_at"
     batches = (
         f"{workers} WHERE service = %(service)s || '/batches' AND seen_at < now() - interval '{ABANDONED_AFTER} s'"
@@ -110,6 +115,7 @@ def _build_questions(tables: Tables) -> dict[str, Question]:
         "due_in": Question(inbox, f"extract(epoch FROM least({next_due}, now() + interval '1 day') - now())::float8"),
         "turns": Question(inbox, f"{first_turn} IS NOT NULL"),
         "waiters": Question(inbox, f"{select_first('relay_error', IS_WAITER)} IS NOT NULL"),
+        "senders": Question(f"{Senders(tables).function}()", f"{first_sender} IS NOT NULL", "EXECUTE"),
         "pauses": Question.exists(tables.pauses, "(rate IS NOT NULL OR until <= now())"),
         "leases": Question.exists(tables.holders, "expires_at < now()"),
         "feeds": Question.exists(tables.feeds, "seen_at < now() - %(run_lease)s * interval '1 s'"),

@@ -47,25 +47,25 @@ class WakeUp:
     def fileno(self) -> int:
         return int(self._raw.fileno())
 
-    def wait(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds and return whether a notification arrived."""
+    def wait(self, timeout: float) -> set[str]:
+        """Wait up to `timeout` seconds, and return the channels on which a notification arrived."""
         deadline = time.monotonic() + timeout
         left = math.inf
         while left > 0:
             left = max(0.0, deadline - time.monotonic())
             if not self.listen():
                 time.sleep(left)
-                return False
-            if self.read():
-                return True
+                return set()
+            if channels := self.read():
+                return channels
             if self.is_listening:
                 try:
                     select.select([self._raw], [], [], left)
                 except OSError, ValueError:
                     self.close()
-            if self.read():
-                return True
-        return False
+            if channels := self.read():
+                return channels
+        return set()
 
     def listen(self) -> bool:
         """Open the connection if necessary, and return whether it is listening."""

@@ -9,7 +9,7 @@ from typing import Any
 from harness.arguments.message import Message
 from harness.db.dbapi.direct import DirectSql
 from harness.schema import capabilities
-from harness.store.fence import FenceRequest, Key, Taken
+from harness.store.fence import FenceRequest, Key, Taken, add_check
 from harness.store.inbox import InboxRow, loads
 
 
@@ -30,7 +30,9 @@ class RelayedFence:
     def call(self, sql: DirectSql, request: FenceRequest, generation: int) -> tuple[Taken | None, InboxRow | None]:
         """Return the fence and the deleted row, each None if it belongs to another delivery."""
         statement = f"SELECT *{request.tripwire.columns if request.tripwire else ''} {self._call}"
-        found = sql.first_row(statement, request.get_parameters() | {"generation": generation})
+        found = sql.first_row(
+            add_check(statement, request.check), request.get_parameters() | {"generation": generation}
+        )
         if found is None:
             return None, None
         taken, values = (Taken(found[0], found[-1]), found[1:-2]) if request.tripwire else (Taken(found[0]), found[1:])

@@ -1,7 +1,7 @@
 """The SQL that classifies a job. No other query or function interprets a job's rows.
 
-`WAIT` says what an inbox row waits for. It reads only that row, so it can be applied to the whole inbox. `Classifier`
-adds the job's other rows, and yields the columns of a `CurrentState`.
+`Classifier.wait` says what an inbox row waits for. It reads only that row, so it can be applied to the whole inbox.
+The classifier adds the job's other rows, and yields the columns of a `CurrentState`.
 """
 
 import json
@@ -32,6 +32,7 @@ from harness.store.fence import FenceState
 from harness.store.inbox import Caps
 from harness.store.leases.holders import LOCK, RUN
 from harness.store.leases.locks import LABELS
+from harness.store.senders import WAITS_FOR_SENDER, Senders
 
 #: Seconds without a report after which a worker is taken to be gone.
 ALIVE = 45
@@ -39,7 +40,7 @@ ALIVE = 45
 NOW = "statement_timestamp()"
 #: Matches the retry of a plain task, which is a new message that counts the earlier attempts in a header.
 IS_TASK_RETRY = f"""({IN_OUTBOX} AND encode(headers, 'escape') ~ '"retries":[1-9]')"""
-#: The `Wait` of an inbox row.
+#: The `Wait` of an inbox row, with `Wait.time` in place of `Wait.sender`, whose column older schemas lack.
 WAIT = f"""CASE
     WHEN {IN_FLIGHT} THEN CASE WHEN leased_until > {NOW} THEN '{Wait.worker}' ELSE '{Wait.relay}' END
     WHEN {IS_SET_ASIDE} OR available_at > {NOW} THEN CASE
@@ -90,8 +91,16 @@ STATE_COLUMNS = f"""s.state, {_SINCE} AS since, i.wait, i.lease,
 class Classifier:
     """Builds the SQL that classifies jobs of the service `:service`. The `unreadable` tables are treated as empty."""
 
-    def __init__(self, tables: Tables, unreadable: frozenset[Table] = frozenset()) -> None:
+    def __init__(self, tables: Tables, unreadable: frozenset[Table] = frozenset(), has_senders: bool = False) -> None:
         self.tables = tables
+        #: Matches the inbox rows that `WAIT` and `PARKED_KIND` take for scheduled ones, but that wait for a sender.
+        self.is_sent_early = (
+            f"({WAITS_FOR_SENDER} AND sender_until > {NOW} AND leased_until IS NULL AND relay_error IS NULL)"
+            if has_senders
+            else "false"
+        )
+        #: The `Wait` of an inbox row.
+        self.wait = f"CASE WHEN {self.is_sent_early} THEN '{Wait.sender}' ELSE {WAIT} END"
         self._unreadable = unreadable
         self._inbox = tables.inbox.fullname
         #: A query for the `task`, `job_id` and `report` of each job that a worker has reported as running.
@@ -111,7 +120,8 @@ class Classifier:
     def of(session: Session, tables: Tables) -> Classifier:
         """Return the classifier for the tables that the session's role may read."""
         optional = (tables.holders, tables.job_progress, tables.job_outcomes, tables.workers)
-        return _get_classifier(tables, frozenset(t for t in optional if not capabilities.has(session, t, "SELECT")))
+        unreadable = frozenset(t for t in optional if not capabilities.has(session, t, "SELECT"))
+        return _get_classifier(tables, unreadable, capabilities.has(session, f"{Senders(tables).function}()"))
 
     def _source(self, table: Table) -> str:
         if table not in self._unreadable:
@@ -127,7 +137,7 @@ class Classifier:
             return f"LEFT JOIN LATERAL (SELECT *{columns} FROM {rows} LIMIT 1) {alias} ON true"
 
         t = self.tables
-        of_row = f""", {WAIT} AS wait, {DUE} AS due,
+        of_row = f""", {self.wait} AS wait, {DUE} AS due,
             relay_error IS NULL AND (dispatches > 0 OR leased_until IS NOT NULL) AS is_dispatched,
             task || ' ' || CASE WHEN {IN_OUTBOX} THEN {OUTBOX_ID} ELSE job_id END AS reported_as,
             CASE WHEN {IS_WAITER} THEN {AWAITED_NAME} END AS lease"""

@@ -196,9 +196,10 @@ class WaitingJobs:
     def find_messages(self, session: Session, service: str, which: JobFilter, *, limit: int) -> list[StoredMessage]:
         """Return the messages of the rows that `find` would. This is cheaper, because no job is classified."""
         which = self._narrow_to_queue(session, service, self._exclude_running(session, service, which))
+        wait = Classifier.of(session, self._tables).wait
         query = f"""
             SELECT k.* FROM ({self._page(session, which, False)}) page CROSS JOIN LATERAL (
-                SELECT job_id, task, queue, tenant, attempts, created_at, {WAIT} AS kind, service <> :service AS outbox,
+                SELECT job_id, task, queue, tenant, attempts, created_at, {wait} AS kind, service <> :service AS outbox,
                     {", ".join(_MESSAGE)}
                 FROM {self._inbox} WHERE id = page.id OFFSET 0
             ) k ORDER BY page.at, page.id"""
@@ -285,7 +286,8 @@ class WaitingJobs:
     def total(self, session: Session, service: str, which: JobFilter) -> int:
         """Count every match."""
         which = self._exclude_running(session, service, which)
-        parts = (f"(SELECT count(*) FROM {self._inbox} WHERE {self._where(which, each)})" for each in _SERVICES)
+        wait = Classifier.of(session, self._tables).wait
+        parts = (f"(SELECT count(*) FROM {self._inbox} WHERE {self._where(which, each, wait)})" for each in _SERVICES)
         return int(session.scalar(text(f"SELECT {' + '.join(parts)}"), _values(service, which)) or 0)
 
     def list_queues(self, session: Session, services: Sequence[str]) -> Sequence[Row[Any]]:
@@ -307,11 +309,12 @@ class WaitingJobs:
     def lock_movable(self, session: Session, service: str, which: JobFilter) -> list[Movable]:
         """Lock the matching rows, except those that are published or running."""
         found = []
+        wait = Classifier.of(session, self._tables).wait
         for each in _SERVICES:
             query = f"""
-                SELECT id, job_id, consumer, task, queue, tenant, ordering_key, {WAIT} AS kind, available_at,
+                SELECT id, job_id, consumer, task, queue, tenant, ordering_key, {wait} AS kind, available_at,
                     service <> :service AS outbox, attempts > 0 OR letter_id IS NOT NULL AS has_run, headers
-                FROM {self._inbox} i WHERE {self._where(which, each)}
+                FROM {self._inbox} i WHERE {self._where(which, each, wait)}
                 AND NOT ({IN_FLIGHT} AND leased_until > clock_timestamp()) AND NOT {self._is_claimed}
                 FOR UPDATE SKIP LOCKED"""
             for row in session.execute(text(query), _values(service, which)):
@@ -412,10 +415,12 @@ class WaitingJobs:
             rows = f"SELECT id, {at} AS at, {kind} AS kind {columns} FROM {source} WHERE {where} {after}"
             return f"({rows} {order} LIMIT :limit)"
 
+        classifier = Classifier.of(session, self._tables)
+        wait = classifier.wait
         # A queue's rows keep their order, and so their cursors, whether or not it is small.
         by_id = (which.job_ids, None if which.queue else which.row_ids, which.id_prefix, which.correlation_id)
         if any(each is not None for each in by_id) or not (which.kinds or which.task or which.queue or which.tenant):
-            return " UNION ALL ".join(arm(WAIT, DUE, self._where(which, each)) for each in _SERVICES)
+            return " UNION ALL ".join(arm(wait, DUE, self._where(which, each, wait)) for each in _SERVICES)
         # The penalty for an unavoidable scan would otherwise make a later statement compile with JIT.
         session.execute(text("SET LOCAL enable_seqscan = off; SET LOCAL jit = off"))
         arms = []
@@ -428,6 +433,8 @@ class WaitingJobs:
                 elif kind is Wait.worker:  # OFFSET keeps the planner from looking for them among the scheduled rows
                     sent = f"SELECT * FROM {self._inbox} WHERE {mine} AND {IN_FLIGHT} OFFSET 0"
                     arms.append(arm(name, "leased_until", f"leased_until > {NOW}", f"({sent}) sent"))
+                elif kind is Wait.sender:
+                    arms.append(arm(name, "available_at", f"{mine} AND {classifier.is_sent_early}"))
                 elif service == ":outbox" and kind in (Wait.time, Wait.attempt):
                     # The index does not tell a plain task's retry from a scheduled one, so only the soonest are read.
                     parked = f"{mine} AND {IS_PARKED} AND {PARKED_KIND} = '{Wait.time}' {_hash_terms(which)}"
@@ -439,16 +446,17 @@ class WaitingJobs:
                         first = f"SELECT * FROM {self._inbox} WHERE {parked} ORDER BY available_at LIMIT {MAX_COUNTED}"
                         arms.append(arm(name, "available_at", IS_TASK_RETRY, f"({first}) soonest"))
                 else:
-                    timed = f"AND available_at > {NOW}" if kind in TIMED else ""
+                    timed = f"AND available_at > {NOW} AND NOT {classifier.is_sent_early}" if kind in TIMED else ""
                     parked = f"{IS_PARKED} AND {PARKED_KIND} = '{kind}' {timed} {_hash_terms(which)}"
                     arms.append(arm(name, "available_at", f"{mine} AND {parked}"))
             if {*(which.kinds or Wait)} & {*TIMED}:  # a wait of up to a second is not in the index of parked rows
                 brief = f"{DUE} > {NOW} AND {DUE} <= {NOW} + interval '1 s' AND NOT {IS_PARKED}"
-                arms.append(arm(WAIT, DUE, f"{self._where(which, service)} AND leased_until IS NULL AND {brief}"))
+                brief += f" AND leased_until IS NULL AND NOT {classifier.is_sent_early}"
+                arms.append(arm(WAIT, DUE, f"{self._where(which, service, WAIT)} AND {brief}"))
         return " UNION ALL ".join(arms)
 
-    def _where(self, which: JobFilter, service: str) -> str:
-        kinds = f"AND {WAIT} = ANY(:kinds)" if which.kinds else ""
+    def _where(self, which: JobFilter, service: str, wait: str) -> str:
+        kinds = f"AND {wait} = ANY(:kinds)" if which.kinds else ""
         return f"service = {service} {self._terms(which, service)} {kinds}"
 
     def _terms(self, which: JobFilter, service: str) -> str:

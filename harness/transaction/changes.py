@@ -7,7 +7,7 @@ cost no statement.
 import re
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -72,11 +72,13 @@ class Changes:
         calls: The wrapped calls that are running, or have raised.
         has_deferred_commit: A session's `commit()` has covered a write, which waits for the job's commit.
         has_sent: A task was sent, and waits for the job's commit.
+        sent_ids: The IDs of those tasks, while `has_sent` is set.
     """
 
     count = 0
     has_deferred_commit = False
     has_sent = False
+    sent_ids: set[object]
     #: The position of the first write outside any `except` block.
     first_plain_write: int | None = None
     #: Tests for the exceptions that were being handled during the last change that had any.
@@ -94,6 +96,13 @@ class Changes:
             self.roll_back(0)
         self.has_deferred_commit = False
         self.forget_errors()
+
+    def note_sends(self, task_ids: Iterable[object]) -> None:
+        """Record tasks that are sent when the job commits."""
+        if not self.has_sent:
+            self.has_sent = True
+            self.sent_ids = set()
+        self.sent_ids.update(task_ids)
 
     def forget_errors(self) -> None:
         """Record that a call of the handler begins, perhaps while its caller handles an exception."""

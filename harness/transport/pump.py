@@ -23,6 +23,7 @@ from harness.relay.loop import Relay
 from harness.relay.wake_up import WakeUp
 from harness.runtime import Runtime
 from harness.store.monitoring.heartbeats import RELAY
+from harness.store.senders import Senders
 from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.feed import Feed
 from harness.transport.routing import Router
@@ -90,6 +91,7 @@ class Pump:
         self._broadcasts = Broadcasts(harness)
         self._doorbell = Doorbell()
         self._listener = WakeUp(harness.database, harness.settings.schema_name, harness.settings.service)
+        self._senders_channel = harness.store.get(Senders).channel
         self._upkeep: tuple[Relay, Router] | None = None
         self._is_stopping = self._has_stopped = False
         # These are monotonic times.
@@ -225,7 +227,9 @@ class Pump:
     def _listen(self) -> bool:
         was_listening, earlier = self._listener.is_listening, self._listener.channels
         channels = [*map(self._broadcasts.get_channel, self.positions.copy())]
-        self._listener.channels = [*channels, self._listener.channel] if self._feeds else channels
+        self._listener.channels = (
+            [*channels, self._listener.channel, self._senders_channel] if self._feeds else channels
+        )
         is_listening = self.harness.settings.notify and self._listener.listen()
         if is_listening != was_listening:
             self._read_at = 0.0
@@ -271,7 +275,17 @@ class Pump:
                 self._upkeep_at = now
             elif pending.is_idle and self._listener.is_listening:
                 self._upkeep_at = now + relay.survey.idle_poll
-        return self._upkeep_at
+        return min(self._upkeep_at, self._follow_senders())
+
+    def _follow_senders(self) -> float:
+        """Wake the jobs whose sender has ended, and return the time at which to do so again."""
+        if self._upkeep is None:
+            return math.inf
+        senders = self._upkeep[0].senders
+        if senders.step():
+            self._notify_feeds()
+            self.wake()
+        return senders.due_at
 
     def _wait(self, until: float) -> None:
         poll: Any = get_native("select", "poll", getattr(select, "poll", None))()  # type: ignore[arg-type]
@@ -282,5 +296,8 @@ class Pump:
             channels = self._listener.read()
         if self._listener.channel in channels:
             self._notify_feeds()
-        if channels - {self._listener.channel} or (self._read_at == math.inf and not self._listener.is_listening):
+        if self._senders_channel in channels and self._upkeep is not None:
+            self._upkeep[0].senders.note_waiter()
+        has_broadcast = channels - {self._listener.channel, self._senders_channel}
+        if has_broadcast or (self._read_at == math.inf and not self._listener.is_listening):
             self._read_at = 0.0

@@ -33,6 +33,16 @@ PATCHES = (
         "`DjangoTask`'s `*_on_commit` methods",
         "The process; acts inside a job or `sending()`",
     ),
+    Patch(
+        ["jobs/send/awaited_results.py"],
+        "`get`, `wait` and `ready` of `AsyncResult`, and `ResultSet.iter_native`",
+        "A process with a job; acts on a result whose task waits for the caller",
+    ),
+    Patch(
+        ["jobs/send/senders/in_sqlalchemy.py", "jobs/send/senders/in_django.py"],
+        "`InstanceState._modified_event` and `Session._delete_impl`; a Django connection's `execute_wrappers`",
+        "A process with a job; notes the transactions that a context has used",
+    ),
     Patch(["canvas/django_chords.py"], "The chord counter of django-celery-results", "The backend's class"),
     Patch(
         ["brokers/install.py", "worker/pool/sentry_broker.py"], "The class of `app.amqp`; `app.connection`", "The app"

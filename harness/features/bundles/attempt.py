@@ -143,7 +143,9 @@ class SharedAttempt:
         consumer = context.delivery.key.consumer
         if sql.is_ambiguous(consumer + "".join(digests)):  # each then runs alone, where such a job is rejected
             return []
-        taken = context.store.fence.take_all(session, consumer, digests, timeouts, context.timeouts.remember)
+        asked = {job_id: context.build_sender_check(sql, self.members[first[job_id]].delivery) for job_id in digests}
+        checks = {job_id: check for job_id, check in asked.items() if check}
+        taken = context.store.fence.take_all(session, consumer, digests, timeouts, context.timeouts.remember, checks)
         self._fenced = {n: self.members[n].delivery for job_id, n in first.items() if job_id in taken}
         relayed = [delivery.arrival.job_id for delivery in self._fenced.values() if delivery.relayed]
         rows = lock_new_rows(session, context.store, consumer, relayed) if relayed else {}

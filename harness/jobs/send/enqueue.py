@@ -99,7 +99,7 @@ def _run(harness: Runtime, session: Any, steps: Steps) -> list[Enqueued]:
 def _steps(harness: Runtime, entries: list[Entry]) -> Steps:
     if harness.app.conf.task_always_eager:
         warn_once(with_app(_NEEDS_WORKER))
-    note_deferred_send(harness)
+    note_deferred_send(harness, (entry.key.job_id for entry in entries))
 
     def read(message: Message) -> bytes:
         return digest(*decode_arguments(harness.app, message))

@@ -9,8 +9,12 @@ from harness.canvas.patches import is_installed
 from harness.core.ids import ordered_id
 from harness.core.job_ids import normalize_task_id, reject_enqueue_options
 from harness.core.run_once import run_once
+from harness.jobs.send.awaited_results import watch_results
 from harness.jobs.send.outside_sends import check_outside_send
 from harness.jobs.send.send_checks import reject_own_id
+from harness.jobs.send.senders.in_sqlalchemy import watch_transactions
+from harness.jobs.send.senders.messages import name_senders
+from harness.transaction.transaction import CURRENT
 
 #: The number of positional arguments of `send_task` between the name and `task_id`.
 _ARGUMENTS_BEFORE_ID = 4
@@ -18,7 +22,10 @@ _ARGUMENTS_BEFORE_ID = 4
 
 @run_once
 def wrap_send_task() -> None:
-    """Check what a running job sends through any app. Give a job that is sent its ID as text, or a time-ordered one."""
+    """Check what a running job sends through any app. Give a job that is sent its ID as text, or a time-ordered one.
+
+    Outside a job, a job's message also gets the names of the caller's open transactions.
+    """
     original: Any = Celery.send_task
 
     @wraps(original)
@@ -31,6 +38,20 @@ def wrap_send_task() -> None:
             if len(args) <= _ARGUMENTS_BEFORE_ID:
                 normalize_task_id(options)
                 options["task_id"] = options.get("task_id") or ordered_id()
-        return original(app, name, *args, **options)
+        if CURRENT.get() is not None or not is_installed(app):
+            return original(app, name, *args, **options)
+        positional = [*args]
+        sends = name_senders(app, name, positional, options)
+        result = original(app, name, *positional, **options)
+        for sender, send in sends:
+            sender.sends[result.id] = send
+        return result
 
     Celery.send_task = send_task
+
+
+def watch_senders() -> None:
+    """Install what lets a job wait for its sender. It has to precede the writes of the first request. Idempotent."""
+    wrap_send_task()
+    watch_transactions()
+    watch_results()

@@ -5,7 +5,7 @@ this app becomes an ordinary inbox row. Any other message goes to the outbox (se
 """
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, replace
@@ -44,7 +44,7 @@ from harness.schema.tables import outbox_service
 from harness.store.enqueue import Enqueued, Entry, Steps
 from harness.store.inbox import Arrival, outside_consumer
 from harness.transaction.notify import hint_now
-from harness.transaction.transaction import JobTransaction, current_transaction, suspended
+from harness.transaction.transaction import CURRENT, JobTransaction, current_transaction, suspended
 
 
 @dataclass(slots=True)
@@ -58,15 +58,19 @@ class _Block:
     django_alias: str | None
     #: An asyncio task that was created inside the block inherits it, and may outlive it.
     active: bool = True
+    #: `sink` commits each message by itself, although the caller has not asked for that.
+    stores_alone: bool = False
 
 
 _BLOCKS: ContextVar[tuple[_Block, ...]] = ContextVar("harness_sending", default=())
 
 
 @contextmanager
-def redirect(harness: Runtime, sink: Sink | None, django_alias: str | None = None) -> Iterator[None]:
+def redirect(
+    harness: Runtime, sink: Sink | None, django_alias: str | None = None, *, stores_alone: bool = False
+) -> Iterator[None]:
     """Pass the app's messages to `sink` inside the block. With None, publish them immediately."""
-    block = _Block(harness, sink, current_transaction(), django_alias)
+    block = _Block(harness, sink, current_transaction(), django_alias, stores_alone=stores_alone)
     _BLOCKS.set((*(outer for outer in _BLOCKS.get() if outer.active), block))
     try:
         yield
@@ -100,11 +104,16 @@ def is_redirected(app: Celery | None, starter: Context | None) -> bool:
     return starter is not None and any(block.active and block.sink is None for block in starter.get(_BLOCKS, ()))
 
 
+def is_sent_apart(harness: Runtime) -> bool:
+    """Return whether a message sent now leaves at once, only because neither a job nor a block says otherwise."""
+    return CURRENT.get() is None and ((block := _current_block(harness)) is None or block.stores_alone)
+
+
 def store_immediately(harness: Runtime) -> AbstractContextManager[None]:
     """Commit the messages sent in the block to the inbox, unless the caller has chosen where they go."""
     if _current_block(harness) or current_sink(harness):
         return nullcontext()
-    return redirect(harness, partial(store_alone, harness))
+    return redirect(harness, partial(store_alone, harness), stores_alone=True)
 
 
 def store_alone(harness: Runtime, captured: Captured) -> None:
@@ -131,10 +140,10 @@ def job_transaction(harness: Runtime) -> JobTransaction | None:
     return transaction if transaction and transaction.database is vars(harness).get("database") else None
 
 
-def note_deferred_send(harness: Runtime) -> None:
-    """Record that the running job, if there is one, has written a message to a transaction."""
+def note_deferred_send(harness: Runtime, task_ids: Iterable[object]) -> None:
+    """Record that the running job, if there is one, has written messages to a transaction."""
     if (transaction := job_transaction(harness)) is not None:
-        transaction.changes.has_sent = True
+        transaction.changes.note_sends(task_ids)
 
 
 def _current_block(harness: Runtime) -> _Block | None:
@@ -183,7 +192,7 @@ def _build_sink(harness: Runtime, session: Any) -> Sink:
 
 
 def _send_in_job(harness: Runtime, transaction: JobTransaction, captured: Captured) -> None:
-    transaction.changes.has_sent = True
+    transaction.changes.note_sends([captured.message.headers.get("id")])
     if captured.other_broker is not None:
         transaction.after_commit.append(captured.publish_to_other_broker)
         transaction.note_callback()
@@ -205,7 +214,7 @@ def _send(harness: Runtime, session: Any, captured: Captured) -> None:
             )
         _send_in_job(harness, transaction, captured)
         return
-    note_deferred_send(harness)
+    note_deferred_send(harness, [captured.message.headers.get("id")])
     session = unscoped(session)
     sync = getattr(session, "sync_session", session)
     steps = _insert(harness, captured)

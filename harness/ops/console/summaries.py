@@ -526,6 +526,8 @@ def _waits(job: JobLife, clock: TimeFormatter, warning: str) -> tuple[str, str]:
             return "Paused", f"{rest} {seen['paused'][:1].upper()}{seen['paused'][1:]}."
         case CurrentState(wait=Wait.lease, lease=lease):
             return "Held", f"{rest} It is waiting for {lease or 'a lock or a limit'}."
+        case CurrentState(wait=Wait.sender):
+            return "Waiting for its sender", f"{rest} The transaction that sent it is still open."
         case CurrentState(wait=Wait.turn, blocker=None):
             return "Waiting for its turn", f"{rest} Its turn is next."
         case CurrentState(blocker=Blocker("transaction")):

@@ -52,7 +52,7 @@ PRESUMED_LOST = "It was presumed lost for a while, because its worker had stoppe
 MAX_STEERING = 20
 _MAY_RUN = (HistoryState.sent, HistoryState.claimed, HistoryState.running, HistoryState.cancelled)
 _OF_KEY = "other jobs of its key"
-_PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
+_PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit", Wait.sender: "its sender"}
 #: The rows after which a search stops unless it is thorough, and the seconds after which any search does.
 ROW_LIMIT = 20_000
 TIME_LIMIT = 20.0

@@ -584,6 +584,8 @@ CREATE TABLE core.inbox (
     relay_error text,  -- Why the row was not published, such as `waits for its turn`.
     created_at timestamp with time zone DEFAULT now() NOT NULL,  -- When the job began to wait.
     lease_token bigint,  -- With `harness://`: the worker that leased the row last.
+    sender text,  -- The open transaction that sent the job, while the job waits for its end.
+    sender_until timestamp with time zone,  -- When that wait ends in any case.
     CONSTRAINT inbox_counts_check CHECK (((attempts >= 0) AND (deliveries >= 0) AND (dispatches >= 0)))
 );
 
@@ -728,6 +730,35 @@ SELECT NEW.service, NEW.consumer, NEW.task, NEW.reason, NEW.fingerprint, NEW.err
     NEW.surfaced IS NOT NULL
 , 1, NEW.id, TG_OP = 'INSERT' OR OLD.status = 'replayed' AND NEW.status = 'pending_review', now(); END IF;
     RETURN NULL;
+END $$;
+
+CREATE FUNCTION core.open_senders(_names text[]) RETURNS text[]
+    LANGUAGE plpgsql STABLE
+    AS $$
+DECLARE
+    _server text := extract(epoch FROM pg_postmaster_start_time());
+    _open text[] := '{}';
+    _name text;
+    _part text[];
+    _locks bigint[];
+BEGIN
+    FOREACH _name IN ARRAY _names LOOP
+        _part := string_to_array(_name, '/');
+        CONTINUE WHEN _part[1] <> _server;
+        CONTINUE WHEN _part[2] = 'xid' AND pg_visible_in_snapshot(_part[3]::xid8, pg_current_snapshot());
+        IF _locks IS NULL THEN
+            _locks := ARRAY(
+                SELECT (classid::bigint - 1785000000) << 32 | objid::bigint FROM pg_locks
+                WHERE locktype = 'advisory' AND objsubid = 2 AND classid BETWEEN 1785000000 AND 1785000064
+            );
+        END IF;
+        CONTINUE WHEN _part[4]::bigint << 32 | _part[3]::bigint % 2147483648 = ANY(_locks);
+        -- A snapshot that lasts may be older than the release of a lock.
+        CONTINUE WHEN _part[2] = 'lock' AND _part[3]::bigint <> ALL(_locks)
+            AND current_setting('transaction_isolation') = 'read committed';
+        _open := _open || _name;
+    END LOOP;
+    RETURN _open;
 END $$;
 
 CREATE FUNCTION core.pass_slot(_name text, _slots integer, _previous bigint, _run bigint, _job_id text, _tenant text, _lease double precision, _since timestamp with time zone) RETURNS boolean
@@ -2389,6 +2420,8 @@ CASE
     WHEN (strpos(service, '/'::text) > 0) THEN ''::text
     ELSE consumer
 END), hashtext(queue), COALESCE(tenant, ''::text), COALESCE(leased_until, available_at), ((id + 0)));
+
+CREATE INDEX inbox_senders_idx ON core.inbox USING btree (service, sender_until, sender) WHERE (sender IS NOT NULL);
 
 CREATE INDEX inbox_sequence_idx ON core.inbox USING btree (service, ordering_key, sequence) WHERE (sequence IS NOT NULL);
 

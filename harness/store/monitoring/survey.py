@@ -16,8 +16,10 @@ from harness.store.monitoring.cooldowns import Cooldown, build_pages_read
 class Question(NamedTuple):
     """A SQL expression that reads `table`. Its answer is None if that is missing, or the role may not read it."""
 
-    table: Table
+    table: Table | str
     sql: str
+    #: What the role needs. In place of a table, a question may name a function that it depends on.
+    privilege: str = "SELECT"
 
     @classmethod
     def exists(cls, table: Table, condition: str) -> Question:
@@ -54,7 +56,7 @@ class Survey:
 
     def _read(self, sql: DirectSql) -> Any:
         columns = ", ".join(
-            question.sql if capabilities.has(sql, question.table, "SELECT", per_job=True) else "NULL"
+            question.sql if capabilities.has(sql, question.table, question.privilege, per_job=True) else "NULL"
             for question in self._questions.values()
         )
         query = f"SELECT {self._pages}, {columns}, current_setting('transaction_read_only')::boolean, {self._pages}"

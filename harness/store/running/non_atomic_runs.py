@@ -4,14 +4,14 @@ Their plans are cached, and each leaves the tables consistent whatever it return
 whole transaction, and takes one round trip.
 """
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sqlalchemy.exc import DBAPIError
 
 from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import NOT_MIGRATED, DatabaseUnavailable, first_line, sqlstate
 from harness.schema import capabilities
-from harness.store.fence import Key
+from harness.store.fence import Key, SenderCheck, add_check
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.leases.holders import CLAIM_MARGIN, Holder
 from harness.store.relayed_fence import build_row
@@ -29,10 +29,14 @@ _FINISH = ("job_id", "consumer", "claim", "result", "keep_row", "skip_replay")
 
 
 class NewFence(NamedTuple):
-    """A fence to insert: the milliseconds to wait for another delivery's, and its retention in seconds."""
+    """A fence to insert: the milliseconds to wait for another delivery's, and its retention in seconds.
+
+    With `check`, nothing is inserted while a sender is open.
+    """
 
     wait_ms: int
     remember: float
+    check: SenderCheck | None = None
 
 
 class Finished(NamedTuple):
@@ -58,7 +62,8 @@ class Runs:
         """
         wait, remember = (str(fence.wait_ms), fence.remember) if fence else (None, None)
         values = {"margin": CLAIM_MARGIN, "fence_wait": wait, "remember": remember}
-        return bool(sql.first_row(self._start, arrival.columns() | holder._asdict() | values)[0])
+        row = _call(sql, self._start, arrival.columns() | holder._asdict() | values, fence and fence.check)
+        return bool(row and row[0])
 
     def claim(
         self, sql: DirectSql, arrival: Arrival, generation: int, holder: Holder, fence: NewFence
@@ -72,7 +77,7 @@ class Runs:
         values = {"row_generation": generation, "digest": arrival.digest, "margin": CLAIM_MARGIN}
         new_fence = {"fence_wait": str(fence.wait_ms), "remember": fence.remember}
         try:
-            found = sql.first_row(self._claim, holder._asdict() | values | new_fence)
+            found = _call(sql, self._claim, holder._asdict() | values | new_fence, fence.check)
         except DBAPIError as error:
             if sqlstate(error) not in NOT_MIGRATED:
                 raise
@@ -91,6 +96,10 @@ class Runs:
         values = {"claim": claim, "result": result, "keep_row": keep_row, "skip_replay": skip_replay}
         found = sql.first_row(self._finish, key._asdict() | values)
         return None if found is None else Finished(found[0], found[1] or {})
+
+
+def _call(sql: DirectSql, statement: str, values: dict[str, Any], check: SenderCheck | None) -> Any:
+    return sql.first_row(add_check(statement, check), values | {"senders": check and check.names})
 
 
 def _build_call(function: str, parameters: tuple[str, ...]) -> str:

@@ -51,6 +51,7 @@ from harness.delivery.running import Aftermath, Decision, HandlerRun, StartHook
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
 from harness.failures.failure import Failure, Kind, Reason, classify
 from harness.jobs import retries
+from harness.jobs.bases import overrides
 from harness.jobs.coroutines import as_current
 from harness.jobs.options.option import warn_once
 from harness.jobs.success_hooks import ResultUnknown, has_success_hook, receives_result
@@ -128,7 +129,9 @@ def run_job(current: CurrentDelivery | Failure, name: str, received: BrokerMessa
         return record_message(received, current, name)[1]
     harness = current.harness
     delivery = current.delivery
-    early = delivery.paused or delivery.eta is not None
+    # `before_start` runs before the fence is taken, and may need the sender's rows too.
+    is_hook_early = delivery.senders and overrides(type(current.task), "before_start", JobTask)
+    early = delivery.paused or delivery.eta is not None or is_hook_early
     if early and (waits := wait_if_early(harness.build_context(delivery, current.task.spec))):
         harness.report(build_event(delivery.arrival, waits))
         return _reply(waits, None, 0.0)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import cache, partial
 
 from harness.arguments import marks
-from harness.brokers.messages import SENT_AT, decode_payload, parse_timestamp
+from harness.brokers.messages import SENT_AT, SENT_IN, decode_payload, parse_timestamp
 from harness.brokers.postgresql import is_postgresql
 from harness.brokers.publisher import Publisher
 from harness.canvas.builtins import BUILTIN_JOBS
@@ -184,5 +184,5 @@ def _read(harness: Runtime, row: InboxRow) -> Content:
     args, kwargs = marks.attach(args, kwargs, embed)
     headers = row.message.headers
     sent_at = parse_timestamp(headers.get(SENT_AT)) or uuid7_time(row.job_id)
-    is_plain = not (has_callbacks(embed or {}) or headers.get("expires") or headers.get("eta"))
+    is_plain = not (has_callbacks(embed or {}) or any(map(headers.get, ("expires", "eta", SENT_IN))))
     return Content((tuple(args), dict(kwargs)), sent_at, is_plain)

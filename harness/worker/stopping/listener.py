@@ -94,7 +94,8 @@ class Listener:
             if any(frame.f_code.co_name == "workloop" and frame.f_locals.get("job") != job for frame in frames):
                 return  # it has moved on to another task
             transaction = running.get_identity() if (running := MAIN_THREAD.transaction) else None
-            report = StopReport(Statements.unknown, has_succeeded(frames), transaction)
+            has_sent = running is not None and running.changes.has_sent
+            report = StopReport(Statements.unknown, has_succeeded(frames), transaction, has_sent)
             while (step := StopStep(line.recv(1))) is not StopStep.resume:
                 if step is StopStep.end_statements:
                     report = report._replace(statements=self._end_statements(line, report))

@@ -41,6 +41,8 @@ class StopReport(NamedTuple):
     has_succeeded: bool = False
     #: A job's open transaction.
     transaction: OwnTransaction | None = None
+    #: A job has sent a task that waits for its commit.
+    has_sent: bool = False
 
     @property
     def has_survivor(self) -> bool:

@@ -56,6 +56,10 @@ CASES = {
     "scheduled": Case(
         lambda s: s.add(due="1 hour"), "waiting schedule", ("waiting", "attempt 1 is due in"),
         "Waiting for its first attempt, in", ("time", "scheduled", "in "), "waiting"),
+    "sent before a commit": Case(
+        lambda s: s.add(due="1 hour").sql("UPDATE core.inbox SET sender = '1/xid/5/1', sender_until = available_at"),
+        "waiting sender", ("waiting", "waiting for the transaction that sent it"), "Waiting for its sender",
+        ("sender", "held", "waiting for its sender"), "waiting"),
     "retry": Case(
         lambda s: s.add(due="1 hour", failure="transient"), "waiting retry", ("waiting", "attempt 2 is due in"),
         "Waiting for its next attempt, in", ("attempt", "retrying", "in "), "waiting", "inbox retrying"),

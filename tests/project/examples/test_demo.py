@@ -22,6 +22,7 @@ def test_demo_passes_and_cleans_up(empty_database: str, broker_url: str) -> None
     done = celery(["examples/demo.py"], env, ROOT, timeout=120, programs=1)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     assert "the import was killed 2 times and wrote 300 rows, 0 of them twice" in done.stdout
+    assert "before its order's commit shipped it" in done.stdout
     made = plan.make()
     last = done.stdout.splitlines()[-1]
     assert last == (

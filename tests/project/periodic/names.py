@@ -3,10 +3,10 @@
 #: Repeated on a timer, whether or not there is work. A pass in `passes.py` must run each.
 PERIODIC = """
     activity alerts alerts_health alerts_peek audit beat_heartbeat bulk claim_maintenance election expire_messages
-    expired_runs feed_heartbeat find_senders forgotten_alerts health heartbeat history lease lease_messages
-    measure_queues mend_order metrics once_database outbox pauses ping prune prune_bulk prune_causes prune_heartbeats
-    prune_history prune_limits prune_order prune_plan prune_statuses read_broadcasts reap_leases received renew_leases
-    renew_rows renew_runs replay_sweep review_lines seal search_lanes survey trends trends_peek
+    expired_runs feed_heartbeat find_senders follow_senders forgotten_alerts health heartbeat history lease
+    lease_messages measure_queues mend_order metrics once_database outbox pauses ping prune prune_bulk prune_causes
+    prune_heartbeats prune_history prune_limits prune_order prune_plan prune_statuses read_broadcasts reap_leases
+    received renew_leases renew_rows renew_runs replay_sweep review_lines seal search_lanes survey trends trends_peek
     watch_schedule
 """
 #: For one job, message or notification, or for a batch of those that a periodic query has found.
@@ -18,7 +18,7 @@ FOR_AN_ITEM = """
     redelivery refund_limits register_unique rejection release release_leases rename rerun reserve_limits
     resolve_acknowledgement screen_unique second_connection send settle supersede surface take_over
     callbacks_done callbacks_skipped read_fence read_late_result settle_result
-    forget_batch hashed_fence head_start undo_start unique_turn unsent_step verdict yield_fence
+    forget_batch hashed_fence head_start undo_start unique_turn unsent_step verdict wait_for_sender yield_fence
 """
 #: For a call of the application or an operator, or when a process starts or stops.
 ON_REQUEST = """

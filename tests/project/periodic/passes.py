@@ -54,6 +54,7 @@ def run_relay(harness: Harness) -> None:
     relay.send_heartbeat()
     relay.survey.read()
     relay.maintain()
+    relay.senders.step()
     relay.dispatcher.prefilter.review()
     assert relay.step()
     with harness.database.begin("forget_batch") as session:  # or the next relay might recover it

@@ -31,6 +31,7 @@ _DUE = {
     Wait.worker: "sent, again {}",
     Wait.ready: "not ready, again {}",
     Wait.broker: "stuck, again {}",
+    Wait.sender: "waiting for its sender",
     Wait.turn: "waiting for its turn",
     Wait.lease: "held",
     Wait.pause: "paused",

@@ -20,6 +20,7 @@ LABELS = {
     Wait.attempt: Label("Retrying", "an earlier attempt failed"),
     Wait.ready: Label("Not ready", "the handler raised NotReady"),
     Wait.time: Label("Scheduled", "with an ETA or countdown"),
+    Wait.sender: Label("Uncommitted", "the transaction that sent it is still open"),
     Wait.turn: Label("Ordered", "behind another job with the same key"),
     Wait.lease: Label("Limited", "waiting for a lock, a limit or a unique key"),
     Wait.pause: Label("Paused", ""),

@@ -1,0 +1,54 @@
+"""Index the jobs that wait for their sender, and add the function that tells whether its transaction has ended.
+
+Locks: inbox SHARE if it is small and idle. Otherwise the index is built concurrently.
+
+Earlier releases work with it unchanged. They start a waiting job at the end of its longest wait.
+"""
+
+from alembic import op
+from harness.schema.index_builds import create_index
+
+revision = "0058"
+down_revision = "0057"
+branch_labels = None
+depends_on = None
+
+FUNCTION = """
+CREATE FUNCTION {schema}.open_senders(_names text[]) RETURNS text[]
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    _server text := extract(epoch FROM pg_postmaster_start_time());
+    _open text[] := '{{}}';
+    _name text;
+    _part text[];
+    _locks bigint[];
+BEGIN
+    FOREACH _name IN ARRAY _names LOOP
+        _part := string_to_array(_name, '/');
+        CONTINUE WHEN _part[1] <> _server;
+        CONTINUE WHEN _part[2] = 'xid' AND pg_visible_in_snapshot(_part[3]::xid8, pg_current_snapshot());
+        IF _locks IS NULL THEN
+            _locks := ARRAY(
+                SELECT (classid::bigint - 1785000000) << 32 | objid::bigint FROM pg_locks
+                WHERE locktype = 'advisory' AND objsubid = 2 AND classid BETWEEN 1785000000 AND 1785000064
+            );
+        END IF;
+        CONTINUE WHEN _part[4]::bigint << 32 | _part[3]::bigint % 2147483648 = ANY(_locks);
+        -- A snapshot that lasts may be older than the release of a lock.
+        CONTINUE WHEN _part[2] = 'lock' AND _part[3]::bigint <> ALL(_locks)
+            AND current_setting('transaction_isolation') = 'read committed';
+        _open := _open || _name;
+    END LOOP;
+    RETURN _open;
+END $$
+"""
+
+
+def upgrade() -> None:
+    create_index("inbox_senders_idx", "inbox", "(service, sender_until, sender) WHERE sender IS NOT NULL")
+    op.execute(FUNCTION.format(schema=f'"{op.get_context().version_table_schema}"'))
+
+
+def downgrade() -> None:
+    op.execute(f'DROP FUNCTION "{op.get_context().version_table_schema}".open_senders')
+    op.drop_index("inbox_senders_idx", schema=op.get_context().version_table_schema)

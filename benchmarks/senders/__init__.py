@@ -1,0 +1,1 @@
+"""Race requests that write, send and then commit against their own tasks."""

@@ -1,0 +1,181 @@
+"""Follow which of SQLAlchemy's transactions the current context has used.
+
+A thread is the wrong unit: FastAPI moves a request between threads, and an event loop serves many requests in one. A
+context has used a transaction if it has run a statement in it, or has added, changed or deleted one of its objects.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from functools import wraps
+from threading import get_ident
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+from celery import signals
+from sqlalchemy import Connection, Dialect, Engine, RootTransaction, event
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+
+from harness.core.forks import after_fork, detect_fork
+from harness.core.run_once import run_once
+from harness.db.listeners import add_listener
+from harness.jobs.send.senders.transaction import Link, SenderTransaction
+from harness.runtime import Runtime
+from harness.transaction.proxy import ConnectionProxy
+from harness.transaction.transaction import CURRENT
+
+type _Transaction = SessionTransaction | RootTransaction
+
+_USED: ContextVar[tuple[SqlAlchemySender, ...]] = ContextVar("harness_used_transactions", default=())
+#: A session's transaction and those of its connections have one value.
+_known: WeakKeyDictionary[_Transaction, SqlAlchemySender] = WeakKeyDictionary()
+
+
+class SqlAlchemySender(SenderTransaction):
+    """The transaction of a session, or of a connection that no session has opened."""
+
+    #: The thread that has last run one of its statements.
+    thread = 0
+
+    def __init__(self, transaction: _Transaction) -> None:
+        super().__init__()
+        self._transaction = ref(transaction)
+
+    @property
+    def is_open(self) -> bool:
+        transaction = self._transaction()
+        return transaction is not None and transaction.is_active
+
+    @property
+    def is_in_own_thread(self) -> bool:
+        return self.thread == get_ident()
+
+    def list_links(self, harness: Runtime, *, may_connect: bool) -> Iterator[Link]:
+        transaction = self._transaction()
+        if isinstance(transaction, RootTransaction):
+            connections = {transaction.connection}
+            changed: dict[Engine, Engine | Connection] = {}
+        elif transaction is not None:
+            changed = {
+                bind.engine: bind for bind in _find_changed(transaction.session) if _leads_to(harness, bind.engine)
+            }
+            connections = {entry[0] for entry in transaction._connections.values()}
+            for engine in changed.keys() - {connection.engine for connection in connections}:
+                if may_connect and not engine.dialect.is_async:
+                    connections.add(transaction.session.connection(bind_arguments={"bind": changed[engine]}))
+                else:
+                    yield Link(None, will_write=True)
+        else:
+            return
+        for connection in connections:
+            if _leads_to(harness, connection.engine) and not connection.invalidated:
+                raw = connection.connection.dbapi_connection
+                if not isinstance(raw, ConnectionProxy):  # a job's own
+                    yield Link(raw, will_write=connection.engine in changed)
+
+    def call_at_end(self, callback: Callable[[], None]) -> None:
+        if isinstance(transaction := self._transaction(), SessionTransaction):
+            transaction.session.info[_call_at_end] = callback
+            add_listener(transaction.session, "after_transaction_end", _call_at_end)
+
+
+def list_transactions() -> Iterator[SenderTransaction]:
+    """Yield the open transactions that this context has used."""
+    detect_fork()
+    return (each for each in _USED.get() if each.is_open)
+
+
+@run_once
+def watch_transactions() -> None:
+    """Listen to SQLAlchemy's classes, which is safe only before other threads use them."""
+    # Dialect events, because any listener on `Engine` slows down every connection of the application.
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(Dialect, name, _note_statement)
+    event.listen(Session, "after_begin", _note_connection)
+    event.listen(Session, "after_attach", _note_session)
+    # Neither an assignment nor a deletion has an event before its flush, unless each attribute gets a listener.
+    _call_after(InstanceState, "_modified_event", _note_object)
+    _call_after(Session, "_delete_impl", _note_session)
+    after_fork(_forget)
+
+
+def _call_after(cls: type, name: str, note: Callable[[Any], None]) -> None:
+    method = getattr(cls, name)
+
+    @wraps(method)
+    def call_and_note(self: Any, *args: Any, **kwargs: Any) -> None:
+        method(self, *args, **kwargs)
+        if CURRENT.get() is None:
+            note(self)
+
+    setattr(cls, name, call_and_note)
+
+
+def _note_statement(*arguments: Any) -> None:
+    if CURRENT.get() is not None or (execution := arguments[-1]) is None:
+        return
+    if (transaction := execution.root_connection.get_transaction()) is not None:
+        sender = _note(transaction)
+        sender.is_unwritten = False
+        sender.thread = get_ident()
+
+
+def _note_connection(session: Session, _: SessionTransaction, connection: Connection) -> None:
+    if CURRENT.get() is not None or (outermost := session.get_transaction()) is None:
+        return
+    sender = _note(outermost)
+    # The transaction of a connection that the session was given may outlast the session's.
+    if not isinstance(session.bind, Connection) and (transaction := connection.get_transaction()) is not None:
+        _known[transaction] = sender
+
+
+def _note_object(state: InstanceState[Any]) -> None:
+    if state.session_id and (session := state.session) is not None:
+        _note_session(session)
+
+
+def _note_session(session: Session, *_: Any) -> None:
+    if CURRENT.get() is None and (transaction := session.get_transaction()) is not None:
+        _note(transaction)
+
+
+def _note(transaction: _Transaction) -> SqlAlchemySender:
+    if (sender := _known.get(transaction)) is None:
+        sender = _known[transaction] = SqlAlchemySender(transaction)
+    if sender not in (used := _USED.get()):
+        _USED.set((*(each for each in used if each.is_open), sender))
+        _watch_boundaries()
+    return sender
+
+
+@run_once
+def _watch_boundaries() -> None:
+    """Forget a session that an earlier request or task has leaked, where all those of a thread share its context."""
+    signals.task_prerun.connect(_forget_before_task)
+    for module in filter(None, map(sys.modules.get, ("flask.signals", "django.core.signals"))):
+        module.request_started.connect(_forget)
+
+
+def _forget_before_task(task: Any, **_: Any) -> None:
+    if not task.request.is_eager:
+        _forget()
+
+
+def _forget(*_: Any, **__: Any) -> None:
+    _USED.set(())
+
+
+def _call_at_end(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and (callback := session.info.pop(_call_at_end, None)):
+        callback()
+
+
+def _find_changed(session: Session) -> set[Engine | Connection]:
+    """Return the binds to which the session's next flush will write."""
+    changed = (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
+    return {session.get_bind(mapper=cls.__mapper__) for cls in set[Any](map(type, changed))}
+
+
+def _leads_to(harness: Runtime, engine: Engine) -> bool:
+    """Return whether an engine may lead to the harness's database, although by another driver, role or host name."""
+    return engine.dialect.name == "postgresql" and engine.url.database == harness.database.url.database
