@@ -75,6 +75,7 @@ class SoakRig(Rig):
                 harness.events,
                 reason="checked",
                 no_effect=True,
+                out_of_order=True,
             )
 
     def finish(self, min_jobs: int = 0) -> Report:
