@@ -12,7 +12,7 @@ from harness.delivery import waits
 from harness.delivery.context import Context, NotOwner
 from harness.failures.failure import Failure, Kind
 from harness.outcomes.outcome import Deferred, Outcome
-from harness.store.senders import Senders
+from harness.store.senders import SenderWaits
 from harness.transaction.notify import hint_now
 
 log = logging.getLogger("harness")
@@ -33,7 +33,7 @@ def is_waiting_for_sender(outcome: Outcome | None) -> bool:
 def wait_for_sender(context: Context) -> Deferred | NotOwner | None:
     """Move the job to the inbox while its sender is open. Otherwise drop the delivery's senders, and return None."""
     delivery = context.delivery
-    senders = context.store.get(Senders)
+    senders = context.store.get(SenderWaits)
     longest = context.timeouts.sender_wait
     result: Deferred | NotOwner = NotOwner()
     with context.begin("wait_for_sender") as session:

@@ -10,7 +10,7 @@ from harness.relay.orphaned_leases import ABANDONED_AFTER
 from harness.schema.relay_error import IS_PARKED, IS_WAITER, PARKED_KIND
 from harness.schema.tables import DUE, Tables, outbox_service
 from harness.store.monitoring.survey import Question, Survey
-from harness.store.senders import IS_FOLLOWED, Senders
+from harness.store.senders import IS_FOLLOWED, SenderWaits
 
 #: Seconds between the surveys of an idle relay that no job depends on, if it would otherwise poll twice in that time.
 IDLE_POLL = 1.0
@@ -115,7 +115,7 @@ def _build_questions(tables: Tables) -> dict[str, Question]:
         "due_in": Question(inbox, f"extract(epoch FROM least({next_due}, now() + interval '1 day') - now())::float8"),
         "turns": Question(inbox, f"{first_turn} IS NOT NULL"),
         "waiters": Question(inbox, f"{select_first('relay_error', IS_WAITER)} IS NOT NULL"),
-        "senders": Question(f"{Senders(tables).function}()", f"{first_sender} IS NOT NULL", "EXECUTE"),
+        "senders": Question(f"{SenderWaits(tables).function}()", f"{first_sender} IS NOT NULL", "EXECUTE"),
         "pauses": Question.exists(tables.pauses, "(rate IS NOT NULL OR until <= now())"),
         "leases": Question.exists(tables.holders, "expires_at < now()"),
         "feeds": Question.exists(tables.feeds, "seen_at < now() - %(run_lease)s * interval '1 s'"),

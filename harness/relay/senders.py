@@ -4,7 +4,7 @@ import math
 import time
 
 from harness.db.database import Database
-from harness.store.senders import WAKE_BATCH, Senders
+from harness.store.senders import WAKE_BATCH, SenderWaits
 from harness.store.store import Store
 from harness.transaction.notify import NOTIFY_INTERVAL, hint_now
 
@@ -17,7 +17,7 @@ class SenderWatch:
 
     def __init__(self, database: Database, store: Store, service: str, poll: float) -> None:
         self._database = database
-        self._senders = store.get(Senders)
+        self._senders = store.get(SenderWaits)
         self._wake_channel = store.wake.channel
         self._service = service
         self._poll = poll

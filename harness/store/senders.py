@@ -38,7 +38,7 @@ class Followed(NamedTuple):
     woken: int
 
 
-class Senders:
+class SenderWaits:
     """Queries on `inbox.sender`."""
 
     def __init__(self, tables: Tables) -> None:

@@ -32,7 +32,7 @@ from harness.store.fence import FenceState
 from harness.store.inbox import Caps
 from harness.store.leases.holders import LOCK, RUN
 from harness.store.leases.locks import LABELS
-from harness.store.senders import WAITS_FOR_SENDER, Senders
+from harness.store.senders import WAITS_FOR_SENDER, SenderWaits
 
 #: Seconds without a report after which a worker is taken to be gone.
 ALIVE = 45
@@ -121,7 +121,7 @@ class Classifier:
         """Return the classifier for the tables that the session's role may read."""
         optional = (tables.holders, tables.job_progress, tables.job_outcomes, tables.workers)
         unreadable = frozenset(t for t in optional if not capabilities.has(session, t, "SELECT"))
-        return _get_classifier(tables, unreadable, capabilities.has(session, f"{Senders(tables).function}()"))
+        return _get_classifier(tables, unreadable, capabilities.has(session, f"{SenderWaits(tables).function}()"))
 
     def _source(self, table: Table) -> str:
         if table not in self._unreadable:

@@ -23,7 +23,7 @@ from harness.relay.loop import Relay
 from harness.relay.wake_up import WakeUp
 from harness.runtime import Runtime
 from harness.store.monitoring.heartbeats import RELAY
-from harness.store.senders import Senders
+from harness.store.senders import SenderWaits
 from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.feed import Feed
 from harness.transport.routing import Router
@@ -91,7 +91,7 @@ class Pump:
         self._broadcasts = Broadcasts(harness)
         self._doorbell = Doorbell()
         self._listener = WakeUp(harness.database, harness.settings.schema_name, harness.settings.service)
-        self._senders_channel = harness.store.get(Senders).channel
+        self._senders_channel = harness.store.get(SenderWaits).channel
         self._upkeep: tuple[Relay, Router] | None = None
         self._is_stopping = self._has_stopped = False
         # These are monotonic times.

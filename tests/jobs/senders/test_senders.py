@@ -4,12 +4,13 @@ import asyncio
 import contextvars
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, contextmanager
 
 import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import create_engine, select, text
+from sqlalchemy import create_engine, event, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -284,6 +285,33 @@ def test_stand_in_ends_with_an_async_session_that_rolls_back(site, order_id):
 
     asyncio.run(request())
     assert site.wait_until_seen(order_id) == [None]
+
+
+def test_stand_in_lasts_until_the_commit_although_another_request_ends_meanwhile(site, order_id):
+    async def other_request():
+        async with open_async_session(site.database, "asyncpg") as session:
+            add_before_any_query(session, f"{order_id}-other")
+            site.send(f"{order_id}-other")
+            await session.commit()
+
+    def during_commit(_):
+        with ThreadPoolExecutor() as threads:
+            threads.submit(contextvars.Context().run, asyncio.run, other_request()).result()
+        still_open.extend(site.state.sql("SELECT core.open_senders(ARRAY[:name])", name=name)[0][0])
+
+    async def request():
+        nonlocal name
+        async with open_async_session(site.database, "asyncpg") as session:
+            add_before_any_query(session, order_id)
+            site.send(order_id)
+            site.wait_until_parked(order_id)
+            name = site.state.inbox(order_id).sender
+            event.listen(session.bind.sync_engine, "commit", during_commit)
+            await session.commit()
+
+    name, still_open = None, []
+    asyncio.run(request())
+    assert (still_open, site.wait_until_seen(order_id)) == ([name], ["new"])
 
 
 @pytest.mark.parametrize("driver", ["psycopg2", "psycopg", "asyncpg"])

@@ -23,11 +23,14 @@ class DjangoSender(SenderTransaction):
         self._connection = ref(connection)
         #: Django starts a new list for each such block.
         self._callbacks = connection.run_on_commit
+        self.is_reused = _commits_by_hand(connection)
 
     @property
     def is_open(self) -> bool:
         connection = self._connection()
-        return connection is not None and connection.run_on_commit is self._callbacks
+        if connection is None or connection.run_on_commit is not self._callbacks:
+            return False
+        return self.is_reused == _commits_by_hand(connection)
 
     def list_links(self, harness: Runtime, *, may_connect: bool) -> Iterator[Link]:
         connection: Any = self._connection()
@@ -50,10 +53,11 @@ def list_transactions() -> Iterator[SenderTransaction]:
         known = _latest.get(connection)
         if known is None or not known.is_open:
             known = _latest[connection] = DjangoSender(connection)
-        elif not (connection.in_atomic_block and connection.commit_on_exit):  # it may have committed by hand since
-            known.name = None
-            known.is_unwritten = False
         yield known
+
+
+def _commits_by_hand(connection: Any) -> bool:
+    return not (connection.in_atomic_block and connection.commit_on_exit)
 
 
 def _list_connections() -> list[Any]:

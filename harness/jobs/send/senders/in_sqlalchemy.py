@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 from celery import signals
+from celery._state import get_current_worker_task
 from sqlalchemy import Connection, Dialect, Engine, RootTransaction, event
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
@@ -20,7 +21,7 @@ from harness.core.forks import after_fork, detect_fork
 from harness.core.run_once import run_once
 from harness.db.listeners import add_listener
 from harness.jobs.send.senders.transaction import Link, SenderTransaction
-from harness.runtime import Runtime
+from harness.runtime import Runtime, is_job
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import CURRENT
 
@@ -44,6 +45,8 @@ class SqlAlchemySender(SenderTransaction):
     @property
     def is_open(self) -> bool:
         transaction = self._transaction()
+        if isinstance(transaction, SessionTransaction):  # which is not active while its COMMIT is on its way
+            return transaction.session.get_transaction() is transaction
         return transaction is not None and transaction.is_active
 
     @property
@@ -144,14 +147,22 @@ def _note(transaction: _Transaction) -> SqlAlchemySender:
         sender = _known[transaction] = SqlAlchemySender(transaction)
     if sender not in (used := _USED.get()):
         _USED.set((*(each for each in used if each.is_open), sender))
-        _watch_boundaries()
+        _watch_requests()
+        if (task := get_current_worker_task()) is not None and not (is_job(task) and task.spec.atomic):
+            _watch_tasks()
     return sender
 
 
+# The requests or tasks of a thread share its context, so each has to forget a session that an earlier one has leaked.
+
+
 @run_once
-def _watch_boundaries() -> None:
-    """Forget a session that an earlier request or task has leaked, where all those of a thread share its context."""
+def _watch_tasks() -> None:
     signals.task_prerun.connect(_forget_before_task)
+
+
+@run_once
+def _watch_requests() -> None:
     for module in filter(None, map(sys.modules.get, ("flask.signals", "django.core.signals"))):
         module.request_started.connect(_forget)
 

@@ -31,7 +31,10 @@ type Sends = list[tuple[SenderTransaction, int]]
 
 def list_transactions() -> list[SenderTransaction]:
     """Return the caller's open transactions."""
-    return [*in_sqlalchemy.list_transactions(), *in_django.list_transactions()]
+    found = [*in_sqlalchemy.list_transactions()]
+    with best_effort():  # a backend may have a driver that we do not know
+        found += in_django.list_transactions()
+    return found
 
 
 @contextmanager

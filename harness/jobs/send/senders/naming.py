@@ -22,6 +22,9 @@ _LARGEST_PID = 2**22
 
 def find_name(harness: Runtime, sender: SenderTransaction, *, may_connect: bool) -> SenderName | None:
     """Return the name of a transaction that has written, locked a row or has changes to flush."""
+    if sender.is_reused:
+        sender.name = None
+        sender.released.clear()
     if sender.name is not None:
         return sender.name
     for link in sender.list_links(harness, may_connect=may_connect):

@@ -29,6 +29,8 @@ class SenderTransaction(ABC):
     raw: Any = None
     #: PostgreSQL has said that it has not written, and it has run no statement since.
     is_unwritten = False
+    #: The application commits by hand, so that this value may stand for several transactions in turn.
+    is_reused = False
 
     def __init__(self) -> None:
         #: The number of the send that each task ID and group ID belongs to.
