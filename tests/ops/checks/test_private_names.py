@@ -8,6 +8,7 @@ from pathlib import Path
 
 import celery
 import pytest
+import sqlalchemy
 
 from harness.ops.checks.private_names import PRIVATE_NAMES, find_used_names, private_names
 from tests.rigs.workers import Worker
@@ -41,3 +42,17 @@ def test_worker_does_not_start_on_a_celery_that_has_renamed_a_method(name, datab
     finally:
         worker.end()
     assert f"no longer uses {name}" in worker.text()
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_worker_does_not_start_on_a_sqlalchemy_that_has_renamed_a_guarded_method(database, redis_url, tmp_path):
+    shutil.copytree(Path(sqlalchemy.__file__).parent, tmp_path / "sqlalchemy")
+    session = tmp_path / "sqlalchemy" / "orm" / "session.py"
+    session.write_text(session.read_text().replace("_delete_impl", "_renamed"))
+    worker = Worker(redis_url, database, tmp_path / "worker.log", environment={"PYTHONPATH": str(tmp_path)})
+    try:
+        assert worker.launch().wait(120) != 0
+    finally:
+        worker.end()
+    assert "no longer uses _delete_impl" in worker.text()
