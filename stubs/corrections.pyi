@@ -50,6 +50,8 @@ soft_timeout_sighandler: Callable[[int, Any], None]
 
 LOGGER_NAME: str
 
+def get_pdeathsig() -> int: ...
+
 # module: celery._state
 
 _task_stack: Any

@@ -57,7 +57,7 @@ def test_notifications_are_coalesced(shop: Shop, listener: WakeUp, monkeypatch: 
     for timeout, notified in ((NOTIFY_TIMEOUT, True), (QUIET_PERIOD, False)):
         with shop.begin() as session:
             shop.harness.enqueue(session, shop.credit)
-        assert listener.wait(timeout) is notified
+        assert bool(listener.wait(timeout)) is notified
 
 
 def test_rollback_and_savepoint_do_not_notify(shop: Shop, listener: WakeUp) -> None:
