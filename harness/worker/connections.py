@@ -13,7 +13,7 @@ from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
 from harness.transaction.app_connections import AppConnections
 from harness.transaction.second_connection import detect_pooler, is_pooled, note_pooler
-from harness.transaction.sqlalchemy.app_connections import EngineConnections
+from harness.transaction.sqlalchemy.idle_pool import EngineConnections
 from harness.worker.spawning.inheritance import Current, on_spawn
 
 
@@ -64,7 +64,7 @@ def _prepare_database(harness: Runtime, *, has_threads: bool) -> None:
 def _create_app_connections(harness: Runtime, has_threads: bool) -> AppConnections | None:
     adapters = harness.adapters
     if adapters.django_alias is not None:
-        from harness.transaction.django.app_connections import DjangoConnections
+        from harness.transaction.django.idle_connection import DjangoConnections
 
         return DjangoConnections(harness.database, adapters.django_alias, may_open=not has_threads)
     return None if adapters.sessions is None else EngineConnections(harness.database, adapters.sessions)

@@ -15,7 +15,7 @@ from harness.db.urls import with_driver
 from harness.maintenance import outages
 from harness.ops.periodic import tasks
 from harness.outcomes.totals import BEAT_ENTRY
-from harness.transaction.sqlalchemy.app_connections import EngineConnections
+from harness.transaction.sqlalchemy.idle_pool import EngineConnections
 from tests.features.tracking.shop import Shop
 from tests.rigs.servers import run_sql
 from tests.rigs.silent_proxy import SilentProxy

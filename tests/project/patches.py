@@ -116,7 +116,7 @@ PATCHES = (
         "The process, once it defines an async job; acts on a job's event loop",
     ),
     Patch(
-        ["transaction/assignments.py"],
+        ["transaction/misuse/assignments.py"],
         "`InstanceState._modified_event` and `Session._delete_impl`, to see a change that would be lost",
         "A process that runs jobs; acts inside a job",
     ),
@@ -134,7 +134,7 @@ PATCHES = (
     Patch(["transaction/before_commit.py"], "A session's `before_commit` event", "Until its next commit"),
     Patch(["transaction/django/adapter.py"], "Methods and two lists of Django's connection object", "One job"),
     Patch(
-        ["transaction/django/app_connections.py"],
+        ["transaction/django/idle_connection.py"],
         "`get_new_connection` of Django's connection object, to hand it one that the harness has opened",
         "A worker's task threads",
     ),

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
 from harness.transaction.adapters import Adapters
-from harness.transaction.sqlalchemy.app_connections import EngineConnections
+from harness.transaction.sqlalchemy.idle_pool import EngineConnections
 from tests.rigs.workers import ROOT
 
 PID = text("SELECT pg_backend_pid()")
@@ -209,11 +209,11 @@ from sqlalchemy import text
 from tests.rigs.apps.adapters import configure_adapter
 configure_adapter()
 from django.db import connection, transaction
-from harness.transaction.django import app_connections
+from harness.transaction.django import idle_connection
 from harness.transaction.adapters import Adapters
 
 own = Adapters(django_alias="default").create_database()
-own.app_connections = app_connections.DjangoConnections(own, "default")
+own.app_connections = idle_connection.DjangoConnections(own, "default")
 own.app_connections.enable()
 own.engine.connect().close()
 
@@ -228,7 +228,7 @@ def ask_harness(then=lambda: None):
         assert session.scalar(text("SELECT CAST('[]' AS jsonb)")) == []
         return session.scalar(text("SELECT pg_backend_pid()"))
 
-app_connections.LINGER = 3600
+idle_connection.LINGER = 3600
 first = ask_harness()
 assert connection.connection is None, "a handler finds the connection closed, as on plain Celery"
 assert ask_harness() == ask_django() == ask_harness() == first, "one connect serves the claim, handler and outcome"
@@ -238,7 +238,7 @@ in_hook = []
 assert ask_harness(lambda: in_hook.append(ask_django())) == ask_django() == first != in_hook[0]
 
 connection.close()
-app_connections.LINGER = 0
+idle_connection.LINGER = 0
 spare = ask_harness()
 while connection.get_new_connection._idle:
     time.sleep(0.01)

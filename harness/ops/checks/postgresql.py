@@ -19,7 +19,7 @@ from harness.ops.checks.server import ServerFacts
 from harness.runtime import is_job
 from harness.schema import revisions
 from harness.schema.revisions import SchemaStatus
-from harness.transaction.sqlalchemy.app_connections import can_reuse
+from harness.transaction.sqlalchemy.idle_pool import can_reuse
 
 OLDEST_VERSION = 140_000
 #: Seconds that an open transaction may hold an ordering key before it is reported.

@@ -25,7 +25,7 @@ from harness import Harness, Job
 from harness.core.errors import ConfigError, TransactionRefused
 from harness.db.errors import DatabaseUnavailable
 from harness.transaction.adapters import Adapters
-from harness.transaction.django.app_connections import _Preopened
+from harness.transaction.django.idle_connection import _Preopened
 from harness.transaction.django.proxy import DjangoProxy
 from harness.transaction.types import TransactionOptions
 from tests.rigs.workers import until
