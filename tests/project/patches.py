@@ -35,12 +35,13 @@ PATCHES = (
     ),
     Patch(
         ["jobs/send/awaited_results.py"],
-        "`get`, `wait` and `ready` of `AsyncResult`, and `ResultSet.iter_native`",
+        "`__init__`, `get`, `wait` and `ready` of `AsyncResult`, and `ResultSet.iter_native`",
         "A process with a job; acts on a result whose task waits for the caller",
     ),
     Patch(
         ["jobs/send/senders/in_sqlalchemy.py", "jobs/send/senders/in_django.py"],
-        "`InstanceState._modified_event` and `Session._delete_impl`; a Django connection's `execute_wrappers`",
+        "`InstanceState._modified_event` and `Session._delete_impl`; a Django connection's `execute_wrappers`"
+        " and `run_on_commit`",
         "A process with a job; notes the transactions that a context has used",
     ),
     Patch(["canvas/django_chords.py"], "The chord counter of django-celery-results", "The backend's class"),
@@ -284,7 +285,7 @@ OTHER_NAMES = {
         "_connection _connection_record _creator "
         "_cursor _dec_overflow _dialect _execute_mutex _flushing _for_class "
         "_handle_exception _invalidate _invoke_creator _is_asyncio _is_autocommit_isolation _max_overflow "
-        "_delete_impl _modified_event _new _overflow _overflow_lock _proxied _rowcount _sa_adapter _state"
+        "_delete_impl _deleted _modified_event _new _overflow _overflow_lock _proxied _rowcount _sa_adapter _state"
     ),
     "Alembic": "_upgrade_revs",
     "Flask-SQLAlchemy": "_app_engines",

@@ -15,8 +15,11 @@ from harness.core.run_once import run_once
 from harness.failures.reasons import WAITED_FOR_SEND
 from harness.jobs.send.senders.messages import best_effort, list_transactions
 from harness.runtime import Runtime
-from harness.transaction.transaction import current_transaction
+from harness.transaction.transaction import CURRENT, current_transaction
 lazy from harness.jobs.send.senders.naming import release
+
+#: The attribute of a result that holds the transactions in which it was created.
+_CREATED_IN = "_harness_created_in"
 
 
 @run_once
@@ -25,6 +28,19 @@ def watch_results() -> None:
     for cls, name in ((AsyncResult, "get"), (AsyncResult, "wait"), (ResultSet, "iter_native")):
         setattr(cls, name, _before_blocking(getattr(cls, name)))
     AsyncResult.ready = _before_polling(AsyncResult.ready)  # type: ignore[method-assign]
+    AsyncResult.__init__ = _note_transactions(AsyncResult.__init__)  # type: ignore[method-assign]
+
+
+def _note_transactions(init: Callable[..., None]) -> Callable[..., None]:
+    """Let a result remember its sender, which may wait for it in a thread that has another context."""
+
+    @wraps(init)
+    def create(result: Any, *args: Any, **kwargs: Any) -> None:
+        init(result, *args, **kwargs)
+        if CURRENT.get() is None and (transactions := list_transactions()):
+            setattr(result, _CREATED_IN, transactions)
+
+    return create
 
 
 def _before_blocking(wait: Callable[..., Any]) -> Callable[..., Any]:
@@ -49,11 +65,15 @@ def _before_polling(ready: Callable[..., bool]) -> Callable[..., bool]:
 
 
 def _release(result: Any) -> None:
-    for sender in (each for each in list_transactions() if each.name and each.sends):
+    own = list_transactions()
+    first = next(iter(getattr(result, "results", None) or ()), result)  # a group's members are created together
+    for sender in {*own, *getattr(first, _CREATED_IN, ())}:
+        if not (sender.name and sender.sends and sender.is_open):
+            continue
         sends = {sender.sends[each] for each in _list_ids(result) if each in sender.sends}
         for send in sends - sender.released:
             with best_effort():
-                release(Runtime.of(result.app), sender, send)
+                release(Runtime.of(result.app), sender, send, is_own=sender in own)
 
 
 def _reject_endless_wait(result: Any) -> None:

@@ -2,6 +2,7 @@
 
 import sys
 import unittest
+from unittest import mock
 from uuid import uuid4
 
 from sqlalchemy import make_url
@@ -50,6 +51,11 @@ def place(request, order_id):
     return HttpResponse()
 
 
+def release(result):
+    with mock.patch.object(type(result), "state", "PENDING"):  # this app has no result backend
+        result.ready()
+
+
 urlpatterns = [path("<order_id>", place)]
 
 
@@ -80,6 +86,18 @@ class Senders(unittest.TestCase):
             site.send(f"{self.order_id}-first")
             assert site.wait_until_seen(f"{self.order_id}-first") == [None]
             place(None, self.order_id)
+        assert site.wait_until_seen(self.order_id) == ["new"]
+
+    def test_ready_ends_the_wait_of_its_job_only_after_a_savepoint_was_rolled_back(self):
+        with transaction.atomic():
+            place(None, self.order_id)
+            before = site.send(f"{self.order_id}-before")
+            with transaction.atomic():
+                transaction.set_rollback(True)
+            for result in (before, site.send(f"{self.order_id}-after")):
+                release(result)
+                assert site.wait_until_seen(result.id) == [None]
+            site.wait_until_parked(self.order_id)
         assert site.wait_until_seen(self.order_id) == ["new"]
 
     def test_commits_by_hand(self):

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, contextmanager
 
 import pytest
+from celery import group
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, event, select, text
@@ -336,6 +337,51 @@ def test_get_ends_the_wait_of_its_job_only(site, order_id, driver, write):
     else:
         asyncio.run(request())
     assert site.wait_until_seen(order_id) == ["new"]
+
+
+@pytest.mark.parametrize("shape", ["job", "chain", "group"])
+def test_ready_in_another_thread_ends_the_wait(site, order_id, shape):
+    quote = site.tasks["ship"].si(f"{order_id}-quote")
+    canvas = {"job": quote, "chain": quote | site.tasks["nothing"].si(), "group": group([quote])}[shape]
+    with site.sessions.begin() as session, ThreadPoolExecutor() as threads:
+        flush_new(session, order_id)
+        site.send(order_id)
+        threads.submit(contextvars.Context().run, canvas.delay().ready).result()
+        assert site.wait_until_seen(f"{order_id}-quote") == [None]
+        contextvars.Context().run(lambda: site.harness.app.AsyncResult(order_id).ready())  # another request's poll
+        site.wait_until_parked(order_id)
+    assert site.wait_until_seen(order_id) == ["new"]
+
+
+@pytest.mark.parametrize("change", ["add", "assign", "delete"])
+def test_unflushed_change_between_two_sends_counts_for_the_second(site, order_id, change):
+    if change != "add":
+        site.add_order(order_id)
+    with site.sessions.begin() as session:
+        order = session.get(Order, order_id)
+        site.send(f"{order_id}-first")
+        if change == "add":
+            add_before_any_query(session, order_id)
+        else:
+            session.delete(order) if change == "delete" else setattr(order, "address", "new")
+        site.send(order_id)
+        site.wait_until_parked(order_id)
+    assert site.wait_until_seen(order_id) == [None if change == "delete" else "new"]
+
+
+def test_loop_of_sends_examines_each_change_once(site, order_id, monkeypatch):
+    engine = create_engine("sqlite://")  # a transaction in another database never gets a name
+    shop.Base.metadata.create_all(engine)
+    with Session(engine) as session:
+        session.add_all(orders := [Order(id=f"{order_id}-{n}", address="old") for n in range(10)])
+        session.flush()
+        examined = []
+        monkeypatch.setattr(session, "is_modified", lambda order: examined.append(order) or True)
+        for order in orders:
+            order.address = "new"
+            site.send(order.id)
+    engine.dispose()
+    assert examined == orders
 
 
 def test_ready_ends_the_wait_of_a_job_that_is_already_waiting(site, order_id):

@@ -21,15 +21,22 @@ class DjangoSender(SenderTransaction):
     def __init__(self, connection: Any) -> None:
         super().__init__()
         self._connection = ref(connection)
-        #: Django starts a new list for each such block.
+        #: Django starts a new list for each such block, and copies it when a savepoint is rolled back.
         self._callbacks = connection.run_on_commit
+        #: Our entry in that list, which belongs to no savepoint and so identifies a copy.
+        self._entry: tuple[set[str], Callable[[], None], bool] | None = None
+        self._at_end: Callable[[], None] | None = None
         self.is_reused = _commits_by_hand(connection)
 
     @property
     def is_open(self) -> bool:
         connection = self._connection()
-        if connection is None or connection.run_on_commit is not self._callbacks:
+        if connection is None:
             return False
+        if (callbacks := connection.run_on_commit) is not self._callbacks:
+            if self._entry not in callbacks:
+                return False
+            self._callbacks = callbacks
         return self.is_reused == _commits_by_hand(connection)
 
     def list_links(self, harness: Runtime, *, may_connect: bool) -> Iterator[Link]:
@@ -38,7 +45,17 @@ class DjangoSender(SenderTransaction):
         if is_own or connection.settings_dict["NAME"] == harness.database.url.database:
             if _note_statement not in connection.execute_wrappers:
                 connection.execute_wrappers.insert(0, _note_statement)  # execute_wrapper() removes the last one
+            if self._entry is None:
+                self._entry = (set(), self._note_commit, True)
+                connection.run_on_commit.append(self._entry)
             yield Link(connection.connection)
+
+    def call_at_end(self, callback: Callable[[], None]) -> None:
+        self._at_end = callback
+
+    def _note_commit(self) -> None:
+        if self._at_end is not None:
+            self._at_end()
 
 
 def list_transactions() -> Iterator[SenderTransaction]:

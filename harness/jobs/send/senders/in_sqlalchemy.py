@@ -10,12 +10,13 @@ from contextvars import ContextVar
 from functools import wraps
 from threading import get_ident
 from typing import Any
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from celery import signals
 from celery._state import get_current_worker_task
 from sqlalchemy import Connection, Dialect, Engine, RootTransaction, event
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state
 
 from harness.core.forks import after_fork, detect_fork
 from harness.core.run_once import run_once
@@ -41,6 +42,9 @@ class SqlAlchemySender(SenderTransaction):
     def __init__(self, transaction: _Transaction) -> None:
         super().__init__()
         self._transaction = ref(transaction)
+        #: The binds for which a send has found changes, and the objects touched since. None before the first send.
+        self._changed: set[Engine | Connection] = set()
+        self.touched: WeakSet[InstanceState[Any]] | None = None
 
     @property
     def is_open(self) -> bool:
@@ -59,9 +63,8 @@ class SqlAlchemySender(SenderTransaction):
             connections = {transaction.connection}
             changed: dict[Engine, Engine | Connection] = {}
         elif transaction is not None:
-            changed = {
-                bind.engine: bind for bind in _find_changed(transaction.session) if _leads_to(harness, bind.engine)
-            }
+            binds = self._find_changed(transaction.session)
+            changed = {bind.engine: bind for bind in binds if _leads_to(harness, bind.engine)}
             connections = {entry[0] for entry in transaction._connections.values()}
             for engine in changed.keys() - {connection.engine for connection in connections}:
                 if may_connect and not engine.dialect.is_async:
@@ -81,6 +84,14 @@ class SqlAlchemySender(SenderTransaction):
             transaction.session.info[_call_at_end] = callback
             add_listener(transaction.session, "after_transaction_end", _call_at_end)
 
+    def _find_changed(self, session: Session) -> set[Engine | Connection]:
+        """Return the binds that the session has changes for. A loop of sends examines each change only once."""
+        touched, self.touched = self.touched, WeakSet()
+        states = map(instance_state, (*session.new, *session.deleted, *session.dirty)) if touched is None else touched
+        mappers = {state.mapper for state in states if _is_changed(session, state)}
+        self._changed |= {session.get_bind(mapper=mapper) for mapper in mappers}
+        return self._changed
+
 
 def list_transactions() -> Iterator[SenderTransaction]:
     """Yield the open transactions that this context has used."""
@@ -95,21 +106,21 @@ def watch_transactions() -> None:
     for name in ("do_execute", "do_executemany", "do_execute_no_params"):
         event.listen(Dialect, name, _note_statement)
     event.listen(Session, "after_begin", _note_connection)
-    event.listen(Session, "after_attach", _note_session)
+    event.listen(Session, "after_attach", _note_attached, raw=True)
     # Neither an assignment nor a deletion has an event before its flush, unless each attribute gets a listener.
     _call_after(InstanceState, "_modified_event", _note_object)
-    _call_after(Session, "_delete_impl", _note_session)
+    _call_after(Session, "_delete_impl", _note_change)
     after_fork(_forget)
 
 
-def _call_after(cls: type, name: str, note: Callable[[Any], None]) -> None:
+def _call_after(cls: type, name: str, note: Callable[..., None]) -> None:
     method = getattr(cls, name)
 
     @wraps(method)
     def call_and_note(self: Any, *args: Any, **kwargs: Any) -> None:
         method(self, *args, **kwargs)
         if CURRENT.get() is None:
-            note(self)
+            note(self, *args)
 
     setattr(cls, name, call_and_note)
 
@@ -132,14 +143,21 @@ def _note_connection(session: Session, _: SessionTransaction, connection: Connec
         _known[transaction] = sender
 
 
-def _note_object(state: InstanceState[Any]) -> None:
+def _note_object(state: InstanceState[Any], *_: Any) -> None:
     if state.session_id and (session := state.session) is not None:
-        _note_session(session)
+        _note_change(session, state)
 
 
-def _note_session(session: Session, *_: Any) -> None:
-    if CURRENT.get() is None and (transaction := session.get_transaction()) is not None:
-        _note(transaction)
+def _note_attached(session: Session, state: InstanceState[Any]) -> None:
+    if CURRENT.get() is None:
+        _note_change(session, state)
+
+
+def _note_change(session: Session, state: InstanceState[Any], *_: Any) -> None:
+    if (transaction := session.get_transaction()) is not None:
+        sender = _note(transaction)
+        if sender.touched is not None and sender.name is None:
+            sender.touched.add(state)
 
 
 def _note(transaction: _Transaction) -> SqlAlchemySender:
@@ -181,10 +199,11 @@ def _call_at_end(session: Session, transaction: SessionTransaction) -> None:
         callback()
 
 
-def _find_changed(session: Session) -> set[Engine | Connection]:
-    """Return the binds to which the session's next flush will write."""
-    changed = (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
-    return {session.get_bind(mapper=cls.__mapper__) for cls in set[Any](map(type, changed))}
+def _is_changed(session: Session, state: InstanceState[Any]) -> bool:
+    """Return whether the session's next flush will write an object."""
+    if state.session is not session or (instance := state.obj()) is None:
+        return False
+    return state.pending or state in session._deleted or session.is_modified(instance)
 
 
 def _leads_to(harness: Runtime, engine: Engine) -> bool:

@@ -37,11 +37,11 @@ def find_name(harness: Runtime, sender: SenderTransaction, *, may_connect: bool)
     return None
 
 
-def release(harness: Runtime, sender: SenderTransaction, send: int) -> None:
-    """Let the jobs of one of a named transaction's sends start."""
+def release(harness: Runtime, sender: SenderTransaction, send: int, *, is_own: bool) -> None:
+    """Let the jobs of one of a named transaction's sends start. Unless it `is_own`, its connection may be in use."""
     assert sender.name is not None
     lock = sender.name.get_release_lock(send)
-    if _can_ask(sender, Link(sender.raw)):
+    if is_own and _can_ask(sender, Link(sender.raw)):
         _select(sender.raw, f"pg_advisory_xact_lock_shared{lock}")
     else:
         SideConnection.of(harness.database).hold(harness.database, lock, sender)
