@@ -353,7 +353,9 @@ def mark_discarded(store: Store, locked: Locked, actor: str, reason: str) -> Non
 def check_unchanged(letter: DeadLetter, seen: int | None) -> None:
     """Raise DeadLetterChanged if the dead letter was replayed since its replay count was `seen`."""
     if seen is not None and (letter.replays, letter.status) != (seen, "pending_review"):
-        raise DeadLetterChanged(f"Dead letter {letter.id} has been replayed by another operator, and failed again.")
+        raise DeadLetterChanged(
+            f"Dead letter {letter.id} has been replayed by another operator, and failed again. Nothing was done."
+        )
 
 
 def check_reason(reason: str) -> str:

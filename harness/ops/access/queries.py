@@ -45,10 +45,13 @@ class Tokens:
 
     def __init__(self, tables: Tables) -> None:
         self.table = table = tables.console_tokens
-        self._find = (
-            f"SELECT {', '.join(Token.__dataclass_fields__)} FROM {table.fullname} WHERE service = %(service)s "
-            f"AND hash = %(hash)s AND (session_of IS NOT NULL) = %(is_session)s AND {_IS_VALID}"
-        )
+        self._find = f"""
+            SELECT {", ".join(Token.__dataclass_fields__)} FROM {table.fullname} found
+            WHERE service = %(service)s AND hash = %(hash)s AND (session_of IS NOT NULL) = %(is_session)s
+                AND {_IS_VALID} AND (
+                    coalesce(session_of, {NO_TOKEN}) = {NO_TOKEN}
+                    OR EXISTS (SELECT FROM {table.fullname} token WHERE token.id = found.session_of AND {_IS_VALID})
+                )"""
 
     def create(
         self,
@@ -79,7 +82,7 @@ class Tokens:
         return secret
 
     def find(self, sql: DirectSql, service: str, secret: str, *, is_session: bool) -> Token | None:
-        """Return the token or session with this secret, or None if it is unknown, expired or revoked."""
+        """Return the token or session with this secret, or None if it or its token is unknown or has ended."""
         row = sql.first_row(self._find, {"service": service, "hash": _hash(secret), "is_session": is_session})
         return None if row is None else Token(*row)
 

@@ -283,6 +283,7 @@ def show_sign_in(request: Request, link: str = "", back: str = "") -> Response:
 @router.post("/sign-in")
 def sign_in(request: Request, token: Annotated[str, Form()], back: Annotated[str, Form()] = "") -> Response:
     access: Access = request.app.state.access
+    request.state.back = back  # an error page shows the form again
     return _with_session(request, access.sign_in(request, token), back)
 
 

@@ -189,6 +189,8 @@ def error_response(
     if is_api(request):
         body = {"type": "about:blank", "title": title, "status": status, "detail": detail, **more}
         return JSONResponse(body, status, headers, media_type="application/problem+json")
+    if (back := getattr(request.state, "back", None)) is not None:
+        return HTMLResponse(plain_page(access.get_root(request), title, detail, back=back), status, headers)
     again = RETRY_AFTER if status == 503 and request.method == "GET" else 0
     page = plain_page(access.get_root(request), title, detail, again=again, way_out=_choose_way_out(request))
     return HTMLResponse(page, status, headers)

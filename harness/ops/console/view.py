@@ -88,6 +88,8 @@ class Rendering:
     status: int = 200
     #: Whether the browser keeps asking for the page, and merges the changes.
     is_live: bool = True
+    #: Whether the page shows masked values, which the browser removes when the session ends.
+    has_secrets: bool = False
 
 
 @dataclass(slots=True)
@@ -212,6 +214,7 @@ class View:
             "hidden": self._hidden,
             "chosen": self.chosen,
             "live": build_url(self.here.path, self.query) if shown.is_live else "",
+            "has_secrets": shown.has_secrets,
         }
         return named(templates().get_template(shown.template).render(model | shown.model))
 

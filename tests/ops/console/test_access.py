@@ -64,6 +64,28 @@ def test_token_signs_in_and_its_session_ends_with_it(console: Console) -> None:
     assert stored[0][0] == 0
 
 
+@pytest.mark.parametrize(
+    "end", ["UPDATE core.console_tokens SET expires_at = now()", "DELETE FROM core.console_tokens"]
+)
+def test_stored_session_ends_with_its_token(console: Console, end: str) -> None:
+    browser, other = console.browser(), console.browser()
+    browser.post("/sign-in", data={"token": console.token(*Permission, name="kim")})
+    other.post("/sign-in", data={"token": console.token(*Permission, name="lee")})
+    letter = console.place.dead("a")
+    assert browser.get(f"/dead-letters/{letter}").status_code == 200
+    console.place.run(f"{end} WHERE name = 'kim' AND session_of IS NULL RETURNING id")
+    for form in ({"act": "reveal"}, {"act": "discard", "reason": "late"}):
+        assert browser.post(f"/dead-letters/{letter}", data=form).status_code == 401
+    assert console.place.letter(letter).status == "pending_review"
+    assert other.get(f"/dead-letters/{letter}").status_code == 200
+
+
+def test_mistyped_token_keeps_the_link(console: Console) -> None:
+    refused = console.browser().post("/sign-in", data={"token": "mistyped", "back": "/dead-letters?job=pay"})
+    assert refused.status_code == 401
+    assert '<input type="hidden" name="back" value="/dead-letters?job=pay">' in refused.text
+
+
 def test_printed_link_works_once(console: Console) -> None:
     link = console.app.state.access.link("root")
     first, second = console.browser(), console.browser()

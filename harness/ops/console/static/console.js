@@ -170,12 +170,32 @@ async function refresh() {
   setTimeout(refresh, wait);
 }
 
+// Revealed values stay only for as long as the console confirms that this user could reveal them again.
+async function guardSecrets() {
+  const main = $("#main"), address = main.dataset.maskedAt;
+  if (address) {
+    try {
+      const { page } = await load(address, "refresh", { signal: AbortSignal.timeout(15000) });
+      if (!$('[data-act="reveal"]', page)) throw new Error("You can no longer reveal these values.");
+    } catch (error) {
+      if (main.isConnected) {
+        main.replaceChildren();
+        delete main.dataset.maskedAt;
+        document.title = "Hidden";
+        showTrouble(error, "The revealed values were hidden. Reload the page to continue.");
+      }
+    }
+  }
+  setTimeout(guardSecrets, 2000);
+}
+
 for (const type of ["pointermove", "pointerdown"]) {
   document.addEventListener(type, (event) => (aimedAt = event.target.closest?.("#main :is(tr, a, button)") ? Date.now() : 0));
 }
 document.documentElement.addEventListener("pointerleave", () => (aimedAt = 0));
 if ($("#main").dataset.liveFrom) showStatus("Live", "", `, ${shownAt}`);
 setTimeout(refresh, 1000);
+setTimeout(guardSecrets, 2000);
 setInterval(updateTimes, 1000);
 
 // -- confirmations and actions ----------------------------------------------------------------------------------------

@@ -48,7 +48,7 @@ Form = Mapping[str, str]
 #: Takes the view, the form, and the ID in the path or the selected IDs.
 Handler = Callable[[View, Form, Sequence[int]], str | Notice | Rendering]
 _FIELDS = {"act", "once", "id", "reason", "seen", "newest", "at", "number", "rate", "stop", "until", "kind", "name"}
-_FIELDS |= {"rerun_finished", "out_of_order", "current_limits", "to_queue", "stamp"}
+_FIELDS |= {"rerun_finished", "out_of_order", "current_limits", "to_queue", "stamp", "literal"}
 _DONE = {"now": "made due now", "postpone": "postponed", "cancel": "cancelled"}
 _NAVIGATION = {"do", "told", "act", "before", "after"}
 #: The query parameters that each page's forms may be posted with.
@@ -93,6 +93,9 @@ def rejection(view: View, error: Refused | InvalidPayload) -> Notice:
                 if found.reviewer is not None and found.reviewed_at is not None:
                     did = "discarded" if found.row.status == "discarded" else "replayed"
                     before = format_duration(view.clock.age(found.reviewed_at))
+                    if found.row.status == "pending_review":
+                        rest = f"{found.reviewer} {did} this dead letter {before} before you. It has failed again."
+                        return Notice(f"{rest} Nothing was done.", colour="amber")
                     then = "It runs once." if did == "replayed" else "It will not run."
                     return Notice(f"{found.reviewer} {did} this dead letter {before} before you. {then}")
             return Notice(str(error), "Nothing was done.", "amber")
@@ -162,6 +165,14 @@ def _review(view: View, form: Form, ids: Sequence[int]) -> Rendering:
     view.reader.review.validate_edit(ids[0], arguments, list_literals(arguments, form))
     view.given = form
     return letter(view, ids[0], diff=build_diff(original, arguments))
+
+
+def _revise(view: View, form: Form, ids: Sequence[int]) -> Rendering:
+    """Return from the review to the form, with what was typed."""
+    view.reader.require(Permission.view_payload, Permission.edit)
+    view.given = form
+    view.query = {**view.query, "do": "change"}
+    return letter(view, ids[0])
 
 
 def _change(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -469,6 +480,7 @@ HANDLERS: dict[str, dict[str, Handler]] = {
         "overtake": _replay,
         "reveal": _reveal,
         "review": _review,
+        "revise": _revise,
         "change": _change,
         "discard": _discard,
         "there": _discard,

@@ -581,7 +581,7 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "worker": failures[-1].get("worker") if failures else None,
         "history": _build_letter_history(found),
     }
-    return Rendering("letter.html", model, "dead-letters")
+    return Rendering("letter.html", model, "dead-letters", has_secrets=reveal)
 
 
 def describe_successor(view: View, found: Details) -> dict[str, str] | None:

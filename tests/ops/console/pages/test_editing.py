@@ -55,3 +55,30 @@ def test_edit_changes_only_the_edited_field(console, browser, monkeypatch):
         n: json.dumps(v) for n, v in expected.items()
     }
     browser.assert_quiet()
+
+
+def log_in(user: str, password: str) -> None: ...
+
+
+def test_review_keeps_typed_values_and_secrets_end_with_the_session(console, browser):
+    place = console.night.place
+    console.app.state.harness.job(name="log_in", shared=False)(log_in)
+    letter = place.dead("log-in-1", "log_in", message=message("log-in-1", "log_in", ["old"], password="open-sesame"))
+    page = browser.open(console.link("Kim"))
+    page.goto(f"{console.url}/dead-letters/{letter}?do=change")
+    page.get_by_label("user", exact=True).fill("new")
+    page.locator("[name=reason]").fill("Wrong user")
+    page.get_by_role("button", name="Review changes").click()
+    page.get_by_role("button", name="Back").click()
+    expect(page.get_by_label("user", exact=True)).to_have_value("new")
+    expect(page.locator("[name=reason]")).to_have_value("Wrong user")
+
+    page.get_by_role("button", name="Reveal masked values").click()
+    expect(page.locator("#main")).to_contain_text("open-sesame")
+    with page.expect_response(f"{console.url}/dead-letters/{letter}") as check:
+        pass
+    assert check.value.ok
+    expect(page.locator("#main")).to_contain_text("open-sesame")
+    place.run("UPDATE core.console_tokens SET expires_at = now() WHERE name = 'Kim' RETURNING id")
+    expect(page.locator("#trouble")).to_contain_text("Your session has ended.", timeout=30_000)
+    assert "open-sesame" not in page.content()
