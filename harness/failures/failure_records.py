@@ -32,6 +32,8 @@ if TYPE_CHECKING:
         lost: NotRequired[bool]
         #: The failure followed a crash, whose own record may not have been kept.
         after_crash: NotRequired[bool]
+        #: The cancellation ended an attempt on `worker`, and not a wait.
+        stopped_run: NotRequired[bool]
         #: For a callback that could not be sent, the `job_id`, `task` and `consumer` of the job that triggered it.
         parent: NotRequired[dict[str, str]]
         #: For a tracked task, the ID of its run, whether it failed a chord, and whether it expects this error.

@@ -11,12 +11,13 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import Refused
 from harness.core.failpoints import failpoint
+from harness.core.ids import uuid7
 from harness.db.database import Database
 from harness.failures.failure import Reason
 from harness.failures.reasons import CHECK_BEFORE_REPLAY, UNSTORABLE_KEY
 from harness.outcomes.outcome import Discarded, Events, Replayed
 from harness.schema.tables import Tables
-from harness.store.audit import Action
+from harness.store.audit import PART_OF, Action
 from harness.store.fence import FenceState
 from harness.store.replay_order import ReplayOrder
 from harness.store.store import Store
@@ -76,15 +77,19 @@ def find_overtaking(session: Session, store: Store, service: str, letters: Seque
     return set(store.get(ReplayOrder).find_overtaken(session, service, ordered)) if ordered else set()
 
 
-def requeue_all(session: Session, store: Store, letter_ids: Sequence[int], actor: str, reason: str | None) -> None:
+def requeue_all(
+    session: Session, store: Store, letter_ids: Sequence[int], actor: str, reason: str | None, part_of: str
+) -> None:
     """Write the replay and audit entry of each dead letter. Their fences must be locked, and they have no inbox row."""
     store.get(BatchQueries).set_fences(session, letter_ids, FenceState.WAITING)
     store.inbox.add_replays(session, letter_ids)
-    store.dead_letters.audit_all(session, letter_ids, actor, Action.replayed, reason)
+    store.dead_letters.audit_all(session, letter_ids, actor, Action.replayed, reason, part_of)
     store.dead_letters.replayed(session, letter_ids, actor)
 
 
-def discard_all(session: Session, store: Store, letters: Sequence[Row[Any]], actor: str, reason: str) -> None:
+def discard_all(
+    session: Session, store: Store, letters: Sequence[Row[Any]], actor: str, reason: str, part_of: str
+) -> None:
     """Like `requeue_all`, but discard the dead letters. Each row has an `id` and a `task`."""
     by_retention = defaultdict(list)
     for letter in letters:
@@ -92,7 +97,7 @@ def discard_all(session: Session, store: Store, letters: Sequence[Row[Any]], act
     for seconds, group in by_retention.items():
         store.get(BatchQueries).set_fences(session, group, FenceState.DEAD, seconds)
     letter_ids = [letter.id for letter in letters]
-    store.dead_letters.audit_all(session, letter_ids, actor, Action.discarded, reason)
+    store.dead_letters.audit_all(session, letter_ids, actor, Action.discarded, reason, part_of)
     store.dead_letters.discard(session, letter_ids, actor=actor, reason=reason)
 
 
@@ -112,10 +117,12 @@ class Batches:
     #: The replay count of each dead letter when it was shown, or else before its batch: a COMMIT that seems to fail
     #: may have replayed it.
     seen: dict[int, int | None] = field(default_factory=dict)
+    #: Names this action in its audit entries.
+    name: str = field(default_factory=uuid7)
 
     def audit_start(self, count: int) -> None:
         """Audit the action on `count` dead letters as a whole. Each also gets its own entry."""
-        details = {"act": str(self.action), "dead_letters": count}
+        details = {"act": str(self.action), "dead_letters": count, PART_OF: self.name}
         with self.database.begin("bulk") as session:
             self.store.audit.write(
                 session, service=self.service, actor=self.actor, action=Action.bulk, reason=self.reason, details=details
@@ -143,7 +150,7 @@ class Batches:
                 if is_replay:
                     self._replay(session, letters)
                 else:
-                    discard_all(session, self.store, letters, self.actor, self.reason or "")
+                    discard_all(session, self.store, letters, self.actor, self.reason or "", self.name)
         except Exception as error:  # the single actions retry it, or report it for the dead letter that causes it
             log.debug("Could not handle a batch of dead letters: %s", type(error).__name__)
             return False
@@ -157,6 +164,6 @@ class Batches:
         self.seen.update((letter.id, letter.replays) for letter in letters)
         for letter in letters:
             failpoint("replay_held", letter.job_id)
-        requeue_all(session, self.store, [letter.id for letter in letters], self.actor, self.reason)
+        requeue_all(session, self.store, [letter.id for letter in letters], self.actor, self.reason, self.name)
         for letter in letters:
             failpoint("replay_written", letter.job_id)

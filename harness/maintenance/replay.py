@@ -84,6 +84,7 @@ def replay(
     no_effect: bool = False,
     out_of_order: bool = False,
     dry_run: bool = False,
+    part_of: str | None = None,
 ) -> Result:
     """Run an open dead letter's job again, with the same ID and bytes and a full set of attempts.
 
@@ -96,6 +97,7 @@ def replay(
         no_effect: States that a job whose outcome is in doubt did not take effect. `reason` is the evidence.
         out_of_order: Confirms that the job may run before an earlier pending dead letter of its ordering key.
         dry_run: Makes the same checks, but changes nothing.
+        part_of: Names the bulk action to which this belongs, for the audit log.
 
     Returns:
         `replayed`, or `resolved` if the job had already succeeded.
@@ -124,7 +126,7 @@ def replay(
         if dry_run:
             _check_destination(store, locked, to or Destination())
         else:
-            _requeue(store, locked, actor, reason, to or Destination())
+            _requeue(store, locked, actor, reason, to or Destination(), part_of)
         return Result.replayed
 
     lock = lock_dead_letter("replay", database, store, service, letter_id, wait_ms, to)
@@ -230,7 +232,9 @@ def _check_destination(store: Store, locked: Locked, to: Destination) -> None:
         _move_fence(locked.session, store, letter, Key(letter.job_id, arrival.consumer))
 
 
-def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: Destination) -> None:
+def _requeue(
+    store: Store, locked: Locked, actor: str, reason: str | None, to: Destination, part_of: str | None
+) -> None:
     letter = locked.letter
     session = locked.session
     failpoint("replay_held", letter.job_id)
@@ -250,7 +254,7 @@ def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: D
         moved, changes = _redirected(locked.row.arrival, to)  # `retry()` may have changed its arguments
         store.inbox.resend(session, locked.row, moved.message)
     store.dead_letters.replayed(session, [letter.id], actor)
-    store.dead_letters.audit_action(session, letter, actor, Action.replayed, reason, **changes)
+    store.dead_letters.audit_action(session, letter, actor, Action.replayed, reason, part_of, **changes)
     failpoint("replay_written", letter.job_id)
 
 
@@ -325,6 +329,7 @@ def discard(
     wait_ms: int = WAIT_MS,
     then: Then | None = None,
     dry_run: bool = False,
+    part_of: str | None = None,
 ) -> Result:
     """Close an open dead letter permanently, or resolve it if its job has already succeeded.
 
@@ -334,7 +339,7 @@ def discard(
 
     def close(locked: Locked) -> Result:
         mark_discarded(store, locked, actor, reason)
-        store.dead_letters.audit_action(locked.session, locked.letter, actor, Action.discarded, reason)
+        store.dead_letters.audit_action(locked.session, locked.letter, actor, Action.discarded, reason, part_of)
         return Result.discarded
 
     lock = lock_dead_letter("discard", database, store, service, letter_id, wait_ms)
@@ -426,6 +431,7 @@ def replay_many(
                 no_effect=no_effect,
                 out_of_order=out_of_order or (keys.get(letter_id) in cleared and letter_id not in overtaken),
                 dry_run=dry_run,
+                part_of=batches.name if len(letter_ids) > 1 else None,
             )
         except Refused:
             cleared.discard(keys.get(letter_id))
@@ -457,7 +463,10 @@ def discard_many(
 
     def apply(letter_id: int) -> Result:
         where = (database, store, service, letter_id, actor, events)
-        return discard(*where, reason, seen=seen.get(letter_id), wait_ms=WAIT_MS_OF_MANY, dry_run=dry_run)
+        part_of = batches.name if len(letter_ids) > 1 else None
+        return discard(
+            *where, reason, seen=seen.get(letter_id), wait_ms=WAIT_MS_OF_MANY, dry_run=dry_run, part_of=part_of
+        )
 
     return _each(letter_ids, batches, apply, progress, in_batches=in_batches)
 

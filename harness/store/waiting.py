@@ -325,13 +325,15 @@ class WaitingJobs:
                 found.append(Movable(*row)._replace(job_id=job_id, kind=Wait(row.kind), headers=headers))
         return sorted(found, key=lambda row: row.id)
 
-    def set_due(self, session: Session, rows: Sequence[Movable], at: datetime) -> None:
+    def set_due(self, session: Session, rows: Sequence[Movable], at: datetime, *, only_earlier: bool = False) -> None:
         """Set the due time of locked rows. A job that is held is checked again at that time.
 
-        An outbox message loses its own ETA, until which its worker would otherwise hold it.
+        An outbox message loses its own ETA, until which its worker would otherwise hold it. With `only_earlier`,
+        a row that was due before `at` keeps that time, which is its place in the queue.
         """
+        due = "least(i.available_at, :at)" if only_earlier else ":at"
         statement = f"""
-            UPDATE {self._inbox} i SET available_at = :at, leased_until = NULL, relay_error = NULL,
+            UPDATE {self._inbox} i SET available_at = {due}, leased_until = NULL, relay_error = NULL,
                 headers = coalesce(moved.headers, i.headers)
             FROM unnest(CAST(:ids AS bigint[]), CAST(:headers AS bytea[])) AS moved (id, headers)
             WHERE i.id = moved.id AND i.id = ANY(CAST(:ids AS bigint[]))"""

@@ -13,7 +13,7 @@ from harness.core.errors import ConfigError
 from harness.core.forks import PerProcess
 from harness.jobs.masking import Masker, without_values
 from harness.runtime import Runtime
-from harness.store.audit import Action
+from harness.store.audit import PART_OF, Action
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
 
@@ -92,6 +92,6 @@ def present_audit_entry(entry: dict[str, Any], readable: bool) -> dict[str, Any]
     """Return an audit entry for display. Unless payloads are `readable`, it says only which action was taken."""
     if readable:
         return mask_audit_entry(entry)
-    kept = _ACTION_DETAILS.get(entry["action"], ())
+    kept = (PART_OF, *_ACTION_DETAILS.get(entry["action"], ()))
     details = {name: value for name, value in entry["details"].items() if name in kept}
     return entry | {"job_id": None, "details": details}

@@ -119,6 +119,12 @@ class Scope:
             return query()
         return self.cache.get((*key, self.permissions, replace(self.identity, name="")), query, grace)
 
+    def uncached(self) -> Self:
+        """Return a copy that reads everything afresh."""
+        scope = copy(self)
+        scope.cache = None
+        return scope
+
     @contextmanager
     def begin(self) -> Iterator[Session]:
         """Open a transaction with the statement timeout. Raises QueryTimeout or AuditUnavailable."""

@@ -21,7 +21,7 @@ class AuditReader(Collaborator):
     """Query the audit log."""
 
     def find(self, *, limit: int = 50, before: int | None = None, **equal: Any) -> list[dict[str, Any]]:
-        """Return audit entries, newest first. `equal` filters by column, such as `actor`, `action` or `letter_id`."""
+        """Return audit entries, newest first. `equal` filters by `part_of`, or by a column such as `actor`."""
         scope = self.scope.only(Permission.audit)
         with self.scope.begin() as session:
 

@@ -29,7 +29,7 @@ from harness.failures.reasons import (
 from harness.ops.alerts.expected import is_routine
 from harness.ops.console.format import TimeFormatter, number
 from harness.ops.jobs.lookup import CONTINUED
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, has_completed, is_confirmed, was_edited
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, STARTED, HistoryState, has_completed, is_confirmed, was_edited
 from harness.ops.jobs.unfinished import UnfinishedTask
 from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, Retries, State
@@ -254,6 +254,8 @@ def describe_bulk(operation: BulkAct) -> str:
 def _describe_counts(operation: BulkAct) -> str:
     if operation.action == "discard":
         done = f"{number(operation.discarded)} of {pluralize(operation.total, 'dead letter')} discarded"
+        if operation.waiting and operation.state != "running":
+            return f"Stopped: {done}. {_describe_rest(operation)}"
         return f"{done}, {number(operation.waiting)} to go." if operation.waiting else f"{done}."
     retries = operation.retries
     retrying = retries.count if retries else 0
@@ -274,10 +276,17 @@ def _describe_counts(operation: BulkAct) -> str:
         return f"Replaying {number(operation.total)}{rate}: {how}. {wait}".rstrip()
     if operation.state == "stopped":
         failures = pluralize(operation.failed_again, "failure")
-        return f"Stopped after {failures}: {how}. {number(operation.waiting)} are left."
+        return f"Stopped after {failures}: {how}. {_describe_rest(operation)}"
     if operation.state == "cancelled":
-        return f"Stopped: {how}. {number(operation.waiting)} are left."
+        return f"Stopped: {how}. {_describe_rest(operation)}"
     return f"Replayed {number(operation.total)}: {how}."
+
+
+def _describe_rest(operation: BulkAct) -> str:
+    """Say what has become of the dead letters that a stopped operation did not reach."""
+    if not operation.handled_since:
+        return f"{number(operation.left)} {'is' if operation.left == 1 else 'are'} left."
+    return f"Of the rest, {number(operation.handled_since)} handled since, {number(operation.left)} left."
 
 
 # -- a dead letter -----------------------------------------------------------------------------------------------------
@@ -415,8 +424,8 @@ _ENDINGS = {
 }
 
 
-def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> tuple[str, str]:
-    """Return a heading and a sentence about a job's current state."""
+def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True, is_job: bool = False) -> tuple[str, str]:
+    """Return a heading and a sentence about the current state. `is_job` says that the app defines it as a job."""
     letter = job.dead_letter
     warning = get_replay_warning(job.consumer, atomic=atomic)
     if (seen := job.running or job.unfinished) and seen.last_reported_at:
@@ -451,6 +460,8 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
             return ("Completed", _CONFIRMED) if job.steps[-1].what == REPLAY_SUCCEEDED else ("Replayed", _PUBLISHED)
         case HistoryState.done if not atomic:
             return "Completed", Markup("It succeeded {}.").format(_when(job.since, clock))
+        case HistoryState.done if any(step.what == STARTED for step in job.steps):
+            return "Completed", Markup("Started {}.").format(_when(job.since, clock))
         case HistoryState.done:
             return "Completed", Markup("It took effect {}, once.").format(_when(job.since, clock))
         case HistoryState.cancelled:
@@ -480,7 +491,7 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
         case HistoryState.dead | HistoryState.failed:
             return "Failed", "Its dead letter was pruned or deleted manually."
         case HistoryState.waiting:
-            return _waits(job, clock, warning)
+            return _waits(job, clock, warning, is_job=is_job)
         case HistoryState.recorded | HistoryState.held | HistoryState.queued:
             return _describe_last_run(job, clock)
 
@@ -511,13 +522,13 @@ def _describe_message(
     return heading, lead
 
 
-def _waits(job: JobLife, clock: TimeFormatter, warning: str) -> tuple[str, str]:
+def _waits(job: JobLife, clock: TimeFormatter, warning: str, *, is_job: bool) -> tuple[str, str]:
     seen = job.waits or {}
     attempts = seen.get("attempts", 0)
     due = seen.get("due_in", 0.0)
     rest = warning if warning and (attempts or is_tracked(job.consumer)) else "It has not taken effect in the database."
     if seen.get("outbox"):
-        rest = "It is a plain task."
+        rest = "No worker has taken its message yet." if is_job else "It is a plain task."
     if attempts:
         rest += f" {pluralize(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
         rest += f": {seen['error_message']}" if seen.get("error_message") else "."

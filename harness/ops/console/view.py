@@ -191,7 +191,7 @@ class View:
         """Render the page."""
         model = {
             "service": self.reader.service,
-            "open_count": self.causes.names()[2],
+            "open_count": None if "open_count" in shown.model else self.causes.names()[2],
             "who": self.reader.identity.name,
             "may": self.may,
             "may_see_limits": self.reader.limits.may_find() and bool(self.reader.limits.get_definitions()),

@@ -169,7 +169,9 @@ class JobSteering(Collaborator):
         if not runs:
             self._authorize_jobs([job_id], task)
         _reject_shared_id(job_id, tasks)
-        if any(row["consumer"].startswith(outside_consumer(self.service, "")) for row in rows):
+        is_outside = [row["consumer"].startswith(outside_consumer(self.service, "")) for row in rows]
+        # Beside a job's own row, a message is only a copy.
+        if any(is_outside) and (all(is_outside) or tasks[0] not in self.harness.jobs()):
             self.cancel(job_id, reason, task=task)
             answer = Cancellation.cancelled
         else:

@@ -157,6 +157,7 @@ def cancel_waiting(
         )
         rows = [row for row_id in sorted(own) if (row := store.inbox.get(session, row_id))]
         is_shared = len(ids) > len(rows)
+    rows = _without_copies(harness, rows)
     name = quote_positional(job_id)
     if not rows:
         raise NotInInbox(f"Job {escape(job_id)} is not waiting in the inbox. See: celery -A yourapp harness job {name}")
@@ -171,6 +172,18 @@ def cancel_waiting(
         for row in rows:
             _mark_revoked(harness, Key(job_id, row.consumer), actor)
     return dead
+
+
+def _without_copies(harness: Runtime, rows: Sequence[InboxRow]) -> list[InboxRow]:
+    """Keep one of the rows that each job has under an ID. The job's fence deduplicates its other messages."""
+    jobs = harness.jobs()
+    own = {row.task for row in rows if not is_outbox(row.service)}
+    kept = []
+    for row in rows:
+        if not (is_outbox(row.service) and row.task in jobs and row.task in own):
+            kept.append(row)
+            own.add(row.task)
+    return kept
 
 
 def cancel_unless_started(harness: Runtime, row: InboxRow, actor: str, reason: str) -> str | None:

@@ -92,6 +92,9 @@ class JobReader(Collaborator):
             jobs.append(job)
         return jobs + [self._first_run(job_id, run) for run in running.values()]
 
+    def _runs_in_fence(self, task: str) -> bool:
+        return self.harness.is_atomic(task) and not self.harness.is_external(task)
+
     def _first_run(self, job_id: str, run: RunningJob) -> JobLife:
         spec = self.harness.jobs().get(run.task)
         since = run.started_at or datetime.now(UTC)
@@ -138,7 +141,8 @@ class JobReader(Collaborator):
     ) -> tuple[list[JobHistory], dict[str, dict[str, Any]], dict[str, Summary]]:
         """Return a job's visible histories, and its inbox row and newest dead letter by consumer."""
         self.scope.require(Permission.view)
-        found = [*map(self._name_task, histories(session, self.store, self.service, job_id, self.scope.tenants))]
+        stored = histories(session, self.store, self.service, job_id, self.scope.tenants, self._runs_in_fence)
+        found = [*map(self._name_task, stored)]
         which = JobFilter(row_ids=tuple(life.row.id for life in found if life.row), tenants=self.scope.tenants)
         rows = waiting(session, self.store, self.service, which, limit=None) if which.row_ids else []
         dead = self.scope.summaries(session, Filter(job_id=job_id)) if any(life.dead_letter for life in found) else []

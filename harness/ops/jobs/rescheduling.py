@@ -11,6 +11,7 @@ from sqlalchemy import func, insert, select
 from sqlalchemy.orm import Session
 
 from harness.brokers.messages import decode_payload, parse_timestamp
+from harness.brokers.postgresql import is_postgresql
 from harness.core.text import pluralize
 from harness.outcomes.state import Wait
 from harness.runtime import Runtime
@@ -30,11 +31,18 @@ class Rescheduled:
     """The IDs of the jobs that were `changed`, and of those that wait but were `kept` as they are.
 
     `warning` says why they were kept, and what else stops a job from running at its new time. It names no ID or key.
+    `already_due` has those of `kept` that were to run now, and keep their place in the queue.
     """
 
     changed: list[str]
     kept: list[str]
     warning: str
+    already_due: Sequence[str] = ()
+
+    @property
+    def due(self) -> list[str]:
+        """The jobs that are due as requested, whether or not that took a change."""
+        return [*self.changed, *self.already_due]
 
 
 def reschedule(
@@ -45,7 +53,7 @@ def reschedule(
     reason: str | None,
     then: Callable[[Session, Rescheduled], None],
 ) -> Rescheduled:
-    """Postpone the matching jobs, or make them due now if `until` is None. Postponing makes no job earlier."""
+    """Postpone the matching jobs, or make them due now if `until` is None. No job moves the other way."""
     service = harness.settings.service
     store = harness.store
     action = Action.run_now if until is None else Action.postponed
@@ -53,7 +61,7 @@ def reschedule(
         now = session.execute(select(func.now())).scalar_one()
         at = until.astimezone(UTC) if isinstance(until, datetime) else now + timedelta(seconds=until or 0)
         pauses = store.pauses.in_force(session, service) if until is None else []
-        moved, kept = [], []
+        moved, kept, already_due = [], [], []
         remarks = Counter[str]()
         for row in store.waiting.lock_movable(session, service, which):
             fields = _read_fields(harness, session, row)
@@ -64,10 +72,15 @@ def reschedule(
             elif until is None and eta is not None and eta > now and "task" not in row.headers:
                 kept.append(row)
                 remarks[_ETA_IN_BODY] += 1
+            elif until is None and row.kind is Wait.relay and (eta is None or eta <= now):
+                kept.append(row)
+                already_due.append(row.job_id)
+                obstacles = _list_obstacles(row, fields, at, pauses, is_now=True)
+                remarks.update(f"already due, and {each}" for each in obstacles or [_describe_queue(harness, row)])
             else:
                 moved.append(row)
                 remarks.update(_list_obstacles(row, fields, at, pauses, is_now=until is None))
-        store.waiting.set_due(session, moved, at)
+        store.waiting.set_due(session, moved, at, only_earlier=until is None)
         if moved:
             details = {} if until is None else {"until": at.isoformat()}
             common = {"service": service, "actor": actor, "action": str(action), "reason": reason, "details": details}
@@ -75,7 +88,7 @@ def reschedule(
             session.execute(insert(store.audit.table), entries)
             hint_after_commit(session, session.connection(), store.wake.channel, service)
         warning = " ".join(_build_sentence(remark, count, len(moved) + len(kept)) for remark, count in remarks.items())
-        result = Rescheduled([row.job_id for row in moved], [row.job_id for row in kept], warning)
+        result = Rescheduled([row.job_id for row in moved], [row.job_id for row in kept], warning, already_due)
         then(session, result)
     return result
 
@@ -99,6 +112,12 @@ def _list_obstacles(
     if expires is not None and expires <= at:
         found.append(_EXPIRES)
     return found
+
+
+def _describe_queue(harness: Runtime, row: Movable) -> str:
+    if is_postgresql(harness.app.conf):
+        return f"waiting for a free worker of queue {row.queue}"
+    return "waiting for the relay to publish it"
 
 
 def _name(pause: Pause) -> str:

@@ -19,7 +19,7 @@ from harness.core.lists import read_strings
 from harness.core.task_names import ALERT, SEAL
 from harness.jobs.send.enqueue import enqueue
 from harness.maintenance.replay import check_reason
-from harness.ops.alerts.missed import WatchedEntries
+from harness.ops.alerts.missed import WatchedEntries, get_entry_queue, holds_entry
 from harness.ops.jobs.cancel import cancel_waiting
 from harness.ops.jobs.rescheduling import reschedule
 from harness.ops.jobs.schedule import describe, read_declared, read_stored
@@ -245,10 +245,10 @@ def postpone(
 def _reschedule(
     harness: Runtime, which: JobFilter, until: datetime | float | None, actor: str, reason: str | None, then: Then
 ) -> list[str]:
-    result = reschedule(harness, which, until, actor, reason, lambda session, done: then(session, done.changed))
+    result = reschedule(harness, which, until, actor, reason, lambda session, done: then(session, done.due))
     if result.warning:
         logging.getLogger("harness").warning("%s: %s", "run_now" if until is None else "postpone", result.warning)
-    return result.changed
+    return result.due
 
 
 #: The documented name of `cancel_waiting`.
@@ -270,6 +270,7 @@ class Scheduled:
         outcome: How its last run ended, if that is known. It is `received` until then, and for an untracked task.
             It is `last known success` if the entry is overdue and nothing is known of later runs.
         job_id: The ID of that run.
+        is_paused: Whether a pause of its task, queue or tenant holds its runs. It is not overdue then.
     """
 
     name: str
@@ -281,6 +282,7 @@ class Scheduled:
     overdue_since: datetime | None = None
     outcome: str | None = None
     job_id: str | None = None
+    is_paused: bool = False
 
 
 def schedule(harness: Runtime, *, stored: bool = True) -> list[Scheduled]:
@@ -303,6 +305,7 @@ def schedule(harness: Runtime, *, stored: bool = True) -> list[Scheduled]:
         sent = {beat.name: now - timedelta(seconds=beat.age) for beat in beats if beat.role == BEAT}
         watched = store.get(WatchedEntries).read(session, service)
         watch = next((now - timedelta(seconds=beat.age) for beat in beats if beat.role == WATCH), None)
+        stops = [each for each in store.pauses.in_force(session, service) if each.rate is None]
         activity = Activity(store.schema)
         reported = activity.read_periodic_runs(session, service) if activity.exists(session) else {}
         for name, entry in sorted(entries.items(), key=lambda item: (item[1].task.startswith("harness."), item[0])):
@@ -323,10 +326,13 @@ def schedule(harness: Runtime, *, stored: bool = True) -> list[Scheduled]:
                 last, outcome, job_id = datetime.fromtimestamp(run["at"], UTC), run["outcome"], run["job_id"]
             raw = str(declared[name]["schedule"] if name in declared else entry.when)
             when = describe(entry.when) + ("" if entry.is_active else ", disabled")
-            overdue_since = row.missed_at if row and row.is_overdue else None
+            is_paused = any(holds_entry(each, entry, get_entry_queue(harness, entry)) for each in stops)
+            overdue_since = row.missed_at if row and row.is_overdue and not is_paused else None
             if overdue_since and outcome == "completed":  # a later failure may have been pruned with its report
                 outcome = LAST_SUCCESS
-            found.append(Scheduled(name, entry.task, raw, last, following, when, overdue_since, outcome, job_id))
+            found.append(
+                Scheduled(name, entry.task, raw, last, following, when, overdue_since, outcome, job_id, is_paused)
+            )
     return found
 
 

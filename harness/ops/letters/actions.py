@@ -13,6 +13,7 @@ from harness.maintenance.replay import Progress, Result, discard, discard_many, 
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import requiring_audit
+from harness.ops.letters.bulk import check_size
 from harness.ops.letters.bulk_queries import BulkQueries, BulkRequest
 from harness.ops.letters.edit import edit, validate_edit
 from harness.store.dead_letters import Destination
@@ -120,6 +121,7 @@ class DeadLetterReview(Collaborator):
         Each has its own transaction, unless `in_batches` lets a hundred share one. A `dry_run` changes nothing.
         """
         ids = read_ids(ids, "ids")
+        check_size(len(ids))
         self._authorize(ids, *_replay_permissions(to))
         results: dict[int, str] = {}
 
@@ -165,6 +167,7 @@ class DeadLetterReview(Collaborator):
     ) -> dict[str, int]:
         """Discard dead letters now, and count the results. The options are those of `replay_many`."""
         ids = read_ids(ids, "ids")
+        check_size(len(ids))
         self._authorize(ids, Permission.discard)
         where = (self.scope.database, self.store, self.service, ids, self.actor, self.harness.events)
         return discard_many(*where, reason, progress, seen=seen, in_batches=in_batches, dry_run=dry_run)

@@ -20,7 +20,7 @@ from harness.maintenance.batches import discard_all, find_overtaking, requeue_al
 from harness.maintenance.replay import WAIT_MS_OF_MANY, Overtakes, Result, check_reason, discard, replay
 from harness.ops.letters.bulk_queries import FLAGS, ActState, BulkQueries, BulkRequest, Leased, ReplayCounts
 from harness.outcomes.outcome import Discarded, Events, Replayed
-from harness.store.audit import Action
+from harness.store.audit import PART_OF, Action
 from harness.store.dead_letters import Destination
 from harness.store.store import Store
 
@@ -41,6 +41,15 @@ class Ended(Refused):
     """The operation has ended, or another process has handled this dead letter."""
 
 
+def check_size(count: int) -> None:
+    """Raise Refused if one operation may not change this many dead letters."""
+    if count > MAX_BULK:
+        raise Refused(
+            f"One operation can change at most {MAX_BULK:,} dead letters, got {count:,}. Nothing was done. Narrow the "
+            "filter, or take the oldest with --limit in the CLI or `limit` in the API."
+        )
+
+
 def confirm(
     database: Database,
     store: Store,
@@ -57,6 +66,7 @@ def confirm(
     `seen` is the number that the operator confirmed. `then` adds writes to the transaction. Raises FewerLeft,
     ReasonMissing, Refused or DatabaseUnavailable, in which case nothing is changed.
     """
+    check_size(seen)
     if wanted.action == "discard":
         check_reason(wanted.reason or "")
     if len(letters) < seen or not letters:
@@ -68,7 +78,7 @@ def confirm(
         )
     with database.begin("bulk") as session:
         act_id = store.get(BulkQueries).create(session, service, actor, wanted, letters)
-        about = {"act": act_id, "action": wanted.action, "dead_letters": len(letters)}
+        about = {"act": act_id, "action": wanted.action, "dead_letters": len(letters), PART_OF: _name(act_id)}
         about |= {name: True for name in FLAGS if getattr(wanted, name)}
         store.audit.write(
             session, service=service, actor=actor, action=Action.bulk, reason=wanted.reason, details=about
@@ -76,6 +86,11 @@ def confirm(
         if then is not None:
             then(session, act_id)
     return act_id
+
+
+def _name(act_id: int) -> str:
+    """Return the value of `PART_OF` in an operation's audit entries."""
+    return f"bulk-{act_id}"
 
 
 def drive(database: Database, store: Store, service: str, events: Events) -> int:
@@ -114,14 +129,14 @@ def _allowed(operation: Leased, counts: ReplayCounts) -> float:
 
     A job takes minutes to use up its attempts, so none is sent while enough are retrying to reach the limit.
 
-    A tracked task repeats its effects even if it fails again. So only as many are sent as may still fail, plus one for
-    each that has not: the number in flight doubles for as long as they succeed.
+    Only as many are sent as may still fail, plus one for each that has not: the number in flight doubles for as long as
+    they succeed. A job that has asked to wait is not in flight, because it may need one that comes after it.
     """
     if operation.stop_after is not None and counts.failed + counts.retrying >= operation.stop_after:
         return 0
     window = math.inf
-    if counts.tracked and operation.action == "replay" and operation.stop_after is not None:
-        window = operation.stop_after - counts.failed + counts.passed - counts.pending
+    if operation.action == "replay" and operation.stop_after is not None:
+        window = operation.stop_after - counts.failed + counts.passed - (counts.pending - counts.deferred)
     if operation.rate is None:
         return window
     if operation.behind < 0:
@@ -183,10 +198,11 @@ def _process_batch(database: Database, store: Store, service: str, events: Event
             ids = [letter.id for letter in letters]
             if not ids:
                 return 0
+            part_of = _name(operation.id)
             if replays:
-                requeue_all(session, store, ids, operation.actor, operation.reason)
+                requeue_all(session, store, ids, operation.actor, operation.reason, part_of)
             else:
-                discard_all(session, store, letters, operation.actor, check_reason(operation.reason or ""))
+                discard_all(session, store, letters, operation.actor, check_reason(operation.reason or ""), part_of)
             store.get(BulkQueries).note_all(
                 session, operation.id, ids, str(Result.replayed if replays else Result.discarded)
             )
@@ -223,9 +239,17 @@ def _process_one(
                 rerun_finished=True,
                 no_effect=True,
                 out_of_order=operation.out_of_order,
+                part_of=_name(operation.id),
             )
         else:
-            discard(*where, operation.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
+            discard(
+                *where,
+                operation.reason or "",
+                seen=replays,
+                wait_ms=WAIT_MS_OF_MANY,
+                then=note,
+                part_of=_name(operation.id),
+            )
     except Ended, DatabaseUnavailable:
         raise
     except Exception as error:  # one failure must not block the rest

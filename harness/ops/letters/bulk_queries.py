@@ -33,8 +33,9 @@ FLAGS = ("current_limits", "out_of_order")
 RETRY_LOOKAHEAD = 1000
 #: The SQL for an inbox row's latest failure. A run that was cut off leaves a record, but is no failure.
 LAST_FAILURE = "(failures -> CASE WHEN failures -> -1 -> 'lost' IS NULL THEN -1 ELSE -2 END)"
+_REQUESTS_TO_WAIT = f"('{Kind.not_ready}', '{Kind.retry_later}')"
 #: Matches the inbox rows whose latest attempt ended in an error.
-HAS_FAILED = f"failures <> '[]' AND {LAST_FAILURE} ->> 'kind' NOT IN ('{Kind.not_ready}', '{Kind.retry_later}')"
+HAS_FAILED = f"failures <> '[]' AND {LAST_FAILURE} ->> 'kind' NOT IN {_REQUESTS_TO_WAIT}"
 
 
 class ActState(StrEnum):
@@ -53,7 +54,7 @@ class ActState(StrEnum):
 class BulkRequest:
     """A request for a bulk `replay` or `discard`.
 
-    `rate` limits dead letters per second, and `stop_after` the number of failed replays. None means no limit.
+    `rate` limits dead letters per second, and `stop_after` failed replays stop it. None means no limit.
     `current_limits` clears each message's time limits. Without `out_of_order`, a dead letter is refused if it would
     overtake one of its ordering key that is not selected.
     """
@@ -79,6 +80,7 @@ class BulkAct:
         settled_at: When the last outcome became known.
         unconfirmed: A plain task was sent again, and no worker has reported its outcome.
         retrying: The count of `retries`. While `stop_after` applies, only the jobs that count towards it.
+        handled_since: Those of `waiting` that are no longer pending, once the operation has stopped.
         retries: Those of `replayed` that have failed again and are retrying, if any.
     """
 
@@ -104,6 +106,12 @@ class BulkAct:
     unconfirmed: int = 0
     retrying: int = 0
     retries: Retries | None = None
+    handled_since: int = 0
+
+    @property
+    def left(self) -> int:
+        """The number of dead letters that it has not reached, and that nobody else has handled."""
+        return self.waiting - self.handled_since
 
     def with_retries(self, retries: Retries | None) -> BulkAct:
         """Return a copy that reports these retries."""
@@ -115,7 +123,10 @@ class BulkAct:
         if self.state is not ActState.running or self.stop_after is None:
             return ""
         if not self.retrying or self.failed_again + self.retrying < self.stop_after:
-            return ""
+            allowed = self.stop_after - self.failed_again + self.succeeded + self.unconfirmed
+            return (
+                "More are sent as the replayed jobs succeed." if self.waiting and self.replayed >= allowed > 0 else ""
+            )
         jobs = "1 replayed job is" if self.retrying == 1 else f"{self.retrying:,} replayed jobs are"
         return (
             f"Sending waits, because {jobs} retrying after an error. It resumes as they succeed, and stops when "
@@ -124,12 +135,12 @@ class BulkAct:
 
 
 class ReplayCounts(NamedTuple):
-    """The outcomes of an operation's replays so far. `tracked` tells whether the next ones include a tracked task."""
+    """The outcomes of an operation's replays so far. `deferred` counts those of `pending` that have asked to wait."""
 
     pending: int
     failed: int
     passed: int
-    tracked: bool
+    deferred: int
     retrying: int = 0
 
 
@@ -210,8 +221,11 @@ class BulkQueries:
                 SELECT FROM {self.rows} b JOIN {self.letters} d ON d.id = b.letter_id
                 WHERE b.act_id = a.id AND (true {tenants.sql("d.tenant")}) IS NOT TRUE
             )"""
+        handled_since = f"""
+            SELECT count(*) FROM {self.rows} b WHERE b.act_id = act.id AND act.state <> 'running' AND b.result IS NULL
+                AND (SELECT status FROM {self.letters} d WHERE d.id = b.letter_id) IS DISTINCT FROM 'pending_review'"""
         query = f"""
-            SELECT {plain}, counted.*, {self._count_retrying()} AS retrying FROM (
+            SELECT {plain}, counted.*, {self._count_retrying()} AS retrying, ({handled_since}) AS handled_since FROM (
                 SELECT {plain} FROM {self.acts} a
                 WHERE service = :service AND (CAST(:id AS bigint) IS NULL OR id = :id)
                   AND (CAST(:actor AS text) IS NULL OR actor = :actor) {"" if tenants == ALL_TENANTS else foreign}
@@ -365,14 +379,24 @@ class BulkQueries:
         record = f"""
             UPDATE {self.rows} b SET at = now(), result = {outcome} FROM {self.letters} d
             WHERE b.act_id = :id AND b.result = 'replayed' AND d.id = b.letter_id AND {outcome} IS NOT NULL"""
+        # The console records them too, and two such updates could deadlock.
+        session.execute(text(f"SELECT pg_advisory_xact_lock(hashtextextended('{self.rows}', :id))"), values)
         session.execute(text(record), values)
         count = f"""
+            WITH sent AS MATERIALIZED (
+                SELECT consumer, job_id FROM {self.letters} WHERE id = ANY(ARRAY(
+                    SELECT letter_id FROM {self.rows} b JOIN {self.acts} a ON a.id = b.act_id
+                    WHERE a.id = :id AND result = 'replayed' AND a.state = 'running' AND a.stop_after IS NOT NULL
+                ))
+            )
             SELECT count(*) FILTER (WHERE result = 'replayed'), count(*) FILTER (WHERE result = 'failed_again'),
-                count(*) FILTER (WHERE result IN ('succeeded', 'unconfirmed')), EXISTS (
-                    SELECT FROM (
-                        SELECT letter_id FROM {self.rows} WHERE act_id = :id AND result IS NULL
-                        ORDER BY letter_id LIMIT 1000
-                    ) b JOIN {self.letters} d ON d.id = b.letter_id WHERE starts_with(d.consumer, :tracked)
+                count(*) FILTER (WHERE result IN ('succeeded', 'unconfirmed')), (
+                    SELECT count(*) FILTER (WHERE (consumer, job_id) IN (
+                        SELECT consumer, job_id FROM {self.inbox}
+                        WHERE consumer = ANY(ARRAY(SELECT DISTINCT consumer FROM sent))
+                            AND job_id = ANY(ARRAY(SELECT job_id FROM sent))
+                            AND {LAST_FAILURE} ->> 'kind' IN {_REQUESTS_TO_WAIT}
+                    )) FROM sent
                 ), (SELECT {self._count_retrying()} FROM {self.acts} act WHERE id = :id)
             FROM {self.rows} WHERE act_id = :id"""
         return ReplayCounts(*session.execute(text(count), values).one())

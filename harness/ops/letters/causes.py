@@ -86,9 +86,9 @@ class CauseReader:
         found = [each for each in found if MASK not in each.error_message or _has_words(each, words)]
         return _add_retries(found, RetryReader(self.scope).of_causes(found, tenant))
 
-    def get(self, cause_id: int) -> Cause:
-        """Return one cause. Raises NotFound if none of its dead letters is visible."""
-        found = self.find(ids=[cause_id], limit=1)
+    def get(self, cause_id: int, tenant: str | None = None) -> Cause:
+        """Return one cause, counting only `tenant` if given. Raises NotFound if none of its dead letters is visible."""
+        found = self.find(ids=[cause_id], tenant=tenant, limit=1)
         if not found:
             raise NotFound("No such cause.")
         return found[0]
@@ -98,7 +98,7 @@ class CauseReader:
         found = self.find(limit=1, consumer=row.consumer, reason=Reason(row.reason), fingerprint=row.fingerprint)
         return next(iter(found), None)
 
-    def bars(self, causes: Iterable[Cause]) -> dict[int, list[int]]:
+    def bars(self, causes: Iterable[Cause], tenant: str | None = None) -> dict[int, list[int]]:
         """Return each cause's failures per five minutes for the last three hours, newest last.
 
         With limited clearance, a job that failed again after a replay counts only once.
@@ -106,23 +106,23 @@ class CauseReader:
         ids = [cause.id for cause in causes]
         if self.scope.sees_all_levels:
             with self.scope.begin() as session:
-                return self.store.bars(session, ids, self._tenants(), BARS)
+                return self.store.bars(session, ids, self._tenants(tenant), BARS)
         numbers = {key: cause.id for key, cause in self._read_stored().items()}
         bars = {number: [0] * BARS for number in ids}
         slot = int(datetime.now(UTC).timestamp()) // SLOT
         for row in self._rows:
             number = numbers.get(_key(row))
             ago = slot - int(row.died_at.timestamp()) // SLOT
-            if number in bars and 0 <= ago < BARS:
+            if number in bars and 0 <= ago < BARS and tenant in (None, row.tenant):
                 bars[number][BARS - 1 - ago] += 1
         return bars
 
-    def affected(self, cause: Cause) -> list[tuple[str | None, int]]:
+    def affected(self, cause: Cause, tenant: str | None = None) -> list[tuple[str | None, int]]:
         """Return the number of open dead letters per tenant, largest first."""
         if not self.scope.sees_all_levels:
-            return Counter(row.tenant for row in self.list_visible(cause)).most_common()
+            return Counter(row.tenant for row in self.list_visible(cause) if tenant in (None, row.tenant)).most_common()
         with self.scope.begin() as session:
-            return self.store.affected(session, cause.id, self._tenants())
+            return self.store.affected(session, cause.id, self._tenants(tenant))
 
     def names(self) -> tuple[list[str], list[str], int]:
         """Return the tasks and tenants that have dead letters, and the number of open ones."""

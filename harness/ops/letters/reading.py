@@ -503,7 +503,7 @@ def advise_on(harness: Runtime, letter: DeadLetter) -> Advice:
 
 
 def _without_error(failure: FailureRecord) -> PartialFailure:
-    shown: Final = ("at", "attempt", "worker", "kind")
+    shown: Final = ("at", "attempt", "worker", "kind", "stopped_run")
     return cast(PartialFailure, {name: failure[name] for name in shown if name in failure})
 
 

@@ -50,6 +50,8 @@ def test_running_jobs_are_found_opened_and_stopped(console, place, send):
     letters = place.run("SELECT job_id, reason FROM core.dead_letters ORDER BY 1")
     assert letters == [(job_id, "revoked") for job_id in ("export", "load", "next")]
     assert place.run("SELECT job_id, tenant FROM core.audit_log WHERE action = 'terminated'") == [("mail", "acme")]
+    has_run = ["Attempt 1 started on" in acme.get(f"/jobs?id={each}").text for each in ("export", "load", "next")]
+    assert has_run == [True, True, False]
 
 
 def test_shadowed_task_is_shown_and_stopped_under_its_own_name(console, place, send):

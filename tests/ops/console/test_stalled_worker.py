@@ -26,7 +26,7 @@ WORDS = {
     "running": ("It is running on {worker}", "running on {worker}"),
     "scheduled": ("It is scheduled on {worker}", "scheduled on {worker}"),
     "dead": ("Dead-lettered Its worker stopped reporting", "WorkerVanished"),
-    "completed": ("[Cc]ompleted (It took effect|Its worker reported|Attempt 1 ended)", ": (done|completed)$"),
+    "completed": ("[Cc]ompleted (Started|Its worker reported|Attempt 1 ended)", ": (done|completed)$"),
 }
 LAST_REPORTED = ("last reported on {worker} at ",) * 2
 

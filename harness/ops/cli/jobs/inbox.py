@@ -121,7 +121,7 @@ def now_(job_ids: tuple[str, ...], task: str | None, as_json: bool) -> None:
     _reject_damaged(job_ids, task)
     result = current_admin().steering.run_now(job_ids or None, task=task)
     _report_skipped(job_ids, task, result)
-    due = result.changed
+    due = result.due
     if as_json:
         write_json({"due": due})
     elif due:

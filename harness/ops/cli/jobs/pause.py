@@ -110,6 +110,7 @@ def schedule(entry: str | None, note: str | None, as_json: bool) -> None:
         rows = []
         for each in found:
             overdue = f"; OVERDUE since {format_time(each.overdue_since)}" if each.overdue_since else ""
+            overdue += "; paused" if each.is_paused else ""
             outcome = f"; outcome: {each.outcome}" if each.outcome else ""
             times = (format_time(each.last) or "-", format_time(each.next) or "-")
             rows.append(((*times, each.task, each.name), [escape(each.when) + overdue + outcome]))

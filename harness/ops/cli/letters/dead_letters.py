@@ -49,6 +49,7 @@ lazy from harness.ops.cli.letters.show import (
 )
 lazy from harness.ops.errors import NotFound
 lazy from harness.ops.letters.actions import DeadLetterReview
+lazy from harness.ops.letters.bulk import check_size
 lazy from harness.ops.letters.bulk_queries import BulkRequest
 lazy from harness.ops.letters.causes import CauseReader
 lazy from harness.ops.letters.messages import CauseMessages
@@ -327,7 +328,7 @@ def replay(
 
     With --rate or --stop-after, the command follows the replay until all are sent, and exits with 4 if it stops early.
     Ctrl-C stops it. If the command is killed, the watch process continues the replay. --stop-after needs time to see
-    failures, so without --rate it replays 10 per second. It also waits while replayed jobs keep failing and retrying:
+    failures, so without --rate it replays 10 per second. It sends more only as the replayed jobs succeed:
     see "Stop a replay that fails" in the console's guide.
     """
     if rate or stop_after:
@@ -388,6 +389,7 @@ def _bulk(
     _explain_masked_search(admin, given, reveal=reveal)
     found, named = _choose(admin, ids, given, skipped_reasons, reveal=reveal)
     found = found[:limit]
+    check_size(len(found))
     if len(found) > 1 and not (named or as_json):
         _write_errors(admin.letters.distinct_errors(found), len(found))
     conflicts = _conflicts(admin, found) if skipped_reasons and named and not yes else 0

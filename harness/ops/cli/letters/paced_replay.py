@@ -50,13 +50,14 @@ def replay_paced(
         rerun_finished=rerun_finished,
         no_effect=no_effect,
     )
-    reported = ""
+    reported = set[str]()
     try:
         while (operation := admin.bulk.advance(act_id)).state is ActState.running:
-            if (wait := operation.describe_wait()) and not reported:
+            wait = operation.describe_wait()
+            if wait and (kind := wait.partition(",")[0]) not in reported:  # its numbers follow the comma
+                reported.add(kind)
                 _clear_progress()
                 click.echo(f"{wait} Ctrl-C leaves the other {operation.waiting} open.", err=True)
-            reported = wait
             show_progress(operation.total - operation.waiting, operation.total, _describe_outcomes(operation))
             time.sleep(STEP_EVERY)
     except KeyboardInterrupt:
@@ -75,7 +76,7 @@ def replay_paced(
             write_line(f"{pluralize(operation.refused, 'dead letter')} refused, unchanged")
         if operation.waiting:
             why = "too many failed again" if operation.state is ActState.stopped else "it was interrupted"
-            write_line(f"stopped, because {why}: {operation.waiting} left open")
+            write_line(f"stopped, because {why}: {operation.left} left open")
     return OK if operation.state is ActState.done and not operation.refused else PARTIAL
 
 

@@ -364,9 +364,11 @@ def list_audit(
     actor: Annotated[Text | None, Query(description="Filter by actor.")] = None,
     action: Annotated[Text | None, ANY_CASE, Query(description="Filter by action, such as `replayed`.")] = None,
     dead_letter_id: Annotated[Id | None, Query(description="Filter by dead letter.")] = None,
+    part_of: Annotated[Text | None, Query(description="Filter by bulk action, as `details` names it.")] = None,
 ) -> list[dict[str, Any]]:
     """Newest first."""
-    rows = admin.audit_log.find(limit=limit, before=before, actor=actor, action=action, letter_id=dead_letter_id)
+    which = {"actor": actor, "action": action, "letter_id": dead_letter_id, "part_of": part_of}
+    rows = admin.audit_log.find(limit=limit, before=before, **which)
     return [to_public_entry(row) for row in rows]
 
 

@@ -112,12 +112,12 @@ def _with_warning(body: dict[str, Any], warning: str | None) -> dict[str, Any]:
 
 
 def _moved(result: Rescheduled) -> dict[str, Any]:
-    return _with_warning(_job_ids(result.changed), result.warning)
+    return _with_warning(_job_ids(result.due), result.warning)
 
 
 @router.post("/inbox/run-now", summary="Run a waiting job now", response_model=Moved)
 def run_job_now(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
-    """A job that is already published or running is unchanged."""
+    """A job that is already due, published or running is unchanged."""
     admin.require(Permission.view, Permission.steer)
     call = partial(admin.steering.run_now, [given.job_id], given.note, task=given.task)
     return execute(call, _moved, 200)

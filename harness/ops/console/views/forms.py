@@ -24,6 +24,8 @@ from harness.ops.console.view import ROWS, Notice, Rendering, View
 from harness.ops.console.views import job_list
 from harness.ops.console.views.editing import build_diff, list_literals, parse_arguments
 from harness.ops.console.views.letters import (
+    CAUSE_FILTERS,
+    LETTER_FILTERS,
     UNTIL,
     cause_filter,
     count_failed_replays,
@@ -53,7 +55,8 @@ _DONE = {"now": "made due now", "postpone": "postponed", "cancel": "cancelled"}
 _NAVIGATION = {"do", "told", "act", "before", "after"}
 #: The query parameters that each page's forms may be posted with.
 _FILTERS = {
-    "/dead-letters": {"job", "reason", "tenant", "q", "since", "correlation", "which", "cause"},
+    "/dead-letters": {"which", *LETTER_FILTERS},
+    "/causes/{id}": {*CAUSE_FILTERS},
     "/jobs": {"id", "state", *job_list.FILTERS},
     "/inbox": {"key", "for"},
 }
@@ -62,11 +65,12 @@ _FILTERS = {
 def submit(view: View, form: Form, ids: Sequence[str]) -> str | Notice | Rendering:
     """Run a form's action, and return its notice, the key of one, or a page that asks for confirmation."""
     page, _, number = view.path.strip("/").partition("/")
-    handler = HANDLERS.get(f"/{page}/{{id}}" if number else f"/{page}", {}).get(form.get("act", ""))
+    route = f"/{page}/{{id}}" if number else f"/{page}"
+    handler = HANDLERS.get(route, {}).get(form.get("act", ""))
     if handler is None or len(number) > 18:
         raise NotFound("No such action.")
     fields = _FIELDS | {"jobs": {"task"}, "limits": {"key", "concurrency", "burst"}}.get(page, set())
-    unknown = view.query.keys() - _NAVIGATION - _FILTERS.get(view.path, set())
+    unknown = view.query.keys() - _NAVIGATION - _FILTERS.get(route, set())
     unknown |= {name for name in form.keys() - fields if not name.startswith(("argument.", "remove."))}
     if unknown:
         raise UsageError(f"Unknown parameters: {', '.join(sorted(unknown))}. Nothing was done.")
@@ -251,7 +255,7 @@ def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest,
     """Start an operation on a cause, or on a list's filter, limited to the dead letters that the form showed."""
     view.reader.require(Permission(wanted.action), Permission.bulk)
     if view.path.startswith("/causes/"):
-        which, wanted = cause_filter(view.causes.get(ids[0])), replace(wanted, cause_id=ids[0])
+        which, wanted = cause_filter(view, view.causes.get(ids[0])), replace(wanted, cause_id=ids[0])
     else:
         which = matching(view, _rendered_at(form))
     if (to := _destination(form)).queue is not None:
@@ -302,7 +306,7 @@ def _replay_one(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _choose_only_pending(view: View, form: Form, cause_id: int) -> list[int]:
-    which = replace(cause_filter(view.causes.get(cause_id)), newest=_number(form, "newest"))
+    which = replace(cause_filter(view, view.causes.get(cause_id)), newest=_number(form, "newest"))
     if len(found := view.reader.letters.select_pending(which, 2)) != 1:
         raise Refused("This cause no longer has exactly one pending dead letter.")
     check_stamp(found, form.get("stamp"))
@@ -352,6 +356,8 @@ def _postpone(view: View, form: Form, ids: Sequence[int]) -> str | Notice:
 
 
 def _report_move(told: str, result: Rescheduled) -> str | Notice:
+    if result.already_due and not result.changed:
+        return Notice(result.warning, "Unchanged.", "amber")
     if not result.changed:
         raise NotWaiting(result.warning or "It is no longer waiting.")
     if result.warning:

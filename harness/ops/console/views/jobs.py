@@ -97,7 +97,9 @@ def _get_job_id(view: View) -> str:
 
 
 def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
-    answer, lead = describe_job(job, view.clock, atomic=view.reader.harness.is_atomic(job.task))
+    harness = view.reader.harness
+    is_defined = job.task in harness.jobs()
+    answer, lead = describe_job(job, view.clock, atomic=harness.is_atomic(job.task), is_job=is_defined)
     waits = job.waits
     is_message = bool(waits and waits["outbox"])
     # A plain task's row is only its latest message, so its storing is no event in the task's life.
@@ -142,7 +144,7 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     arguments = view.name_arguments(job.task, stored)
     if stored is None and seen and seen.arguments is not None:
         arguments = {"kwargs": seen.arguments}
-    is_job = job.running.is_job if job.running else not (is_message or is_tracked(job.consumer))
+    is_job = job.running.is_job if job.running else (is_defined if is_message else not is_tracked(job.consumer))
     is_explained = stored is None and view.reader.harness.settings.history
     return {
         "task": job.task,

@@ -59,6 +59,9 @@ from harness.store.dead_letter_search import Filter
 SINCE = {"3600": "Last hour", "86400": "Last 24 hours", "604800": "Last 7 days"}
 #: Choices for the duration of a pause, mute or postponement, in seconds.
 UNTIL = (("3600", "In 1 hour"), ("28800", "In 8 hours"), ("86400", "In 24 hours"), ("604800", "In 7 days"))
+#: The filters of the list of causes, which a cause's page keeps, and those of the list of dead letters.
+CAUSE_FILTERS = ("job", "reason", "tenant", "since", "q")
+LETTER_FILTERS = (*CAUSE_FILTERS, "correlation", "cause")
 #: Maximum length of an error in a list.
 MAX_ERROR_LENGTH = 240
 
@@ -75,19 +78,23 @@ def causes(view: View) -> Rendering:
         view.causes.find,
         task=view.query.get("job") or None,
         reason=reason,
-        tenant=view.query.get("tenant") or None,
+        tenant=get_tenant(view),
         words=view.query.get("q") or None,
         newer=_parse_since(view),
     )
-    found = find(muted=which == "muted", closed=which == "closed", limit=ROWS + 1, offset=offset)
+    muted = None if view.query.get("q") and which != "muted" else which == "muted"  # a search finds muted causes too
+    found = find(muted=muted, closed=which == "closed", limit=ROWS + 1, offset=offset)
     if offset and not found:  # this page's causes have all been closed
         offset = 0
-        found = find(muted=which == "muted", closed=which == "closed", limit=ROWS + 1, offset=0)
+        muted = (
+            None if view.query.get("q") and which != "muted" else which == "muted"
+        )  # a search finds muted causes too
+    found = find(muted=muted, closed=which == "closed", limit=ROWS + 1, offset=0)
     nothing = _empty_message(view, "cause")
     shown = found[:ROWS]
     more = len(found) > ROWS
-    bars = view.causes.bars(shown)
-    filtered = bool(view.filters("job", "reason", "tenant", "q", "since"))
+    bars = view.causes.bars(shown, get_tenant(view))
+    filtered = bool(view.filters(*CAUSE_FILTERS))
     total = sum(cause.open for cause in shown)
     plus = " or more" if more or offset else ""
     heading = f"{pluralize(total, 'dead letter')}{plus}, {pluralize(len(shown), 'cause')}"
@@ -127,7 +134,7 @@ def matching(view: View, at: datetime | None = None) -> Filter:
     which = Filter(
         task=view.query.get("job") or None,
         reason=view.choice("reason", Reason),
-        tenant=view.query.get("tenant") or None,
+        tenant=get_tenant(view),
         error=view.query.get("q") or None,
         correlation_id=view.query.get("correlation") or None,
         newer=since if since and at is None else None,
@@ -148,7 +155,7 @@ def letters(view: View) -> Rendering:
     closed = view.query.get("which") == "closed"
     which = matching(view)
     page = _find_page(view, which, ROWS)
-    filtered = bool(view.filters("job", "reason", "correlation", "since", "tenant", "q", "cause"))
+    filtered = bool(view.filters(*LETTER_FILTERS))
     choose = not closed and (view.may("replay") or view.may("discard"))
     # Only the bulk form has the checkbox that confirms the replay of swallowed errors.
     needs_bulk = page.truncated or page.total > len(page.rows) or which.reason is Reason.swallowed
@@ -168,6 +175,7 @@ def letters(view: View) -> Rendering:
         "queues": queues,
         "can_redirect": view.may("edit") and _is_misrouted(queues, reasons),
         "cause_id": view.number("cause"),
+        "cause_filters": view.filters(*CAUSE_FILTERS),
         "clears_limits": _offer_current_limits(view.reader, reasons, ids),
         "errors": view.reader.letters.distinct_errors([*asked]) if asked else [],
         "second": "Error",
@@ -230,7 +238,7 @@ def _pages(view: View, page: Page) -> Pages:
 def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
     return {
         "id": cause.id,
-        "href": f"/causes/{cause.id}",
+        "href": build_url(f"/causes/{cause.id}", view.filters(*CAUSE_FILTERS)),
         "title": get_title(cause),
         "summary": advice_for(
             cause.reason, cause.consumer, fingerprint=cause.fingerprint, failures=[{"error_type": cause.error_type}]
@@ -299,7 +307,7 @@ def _label_row(row: Row, succession: str | None) -> StatusLabel | None:
 
 
 def _empty_message(view: View, what: str) -> str:
-    if view.query.get("which") == "muted":
+    if view.query.get("which") == "muted" and not view.filters(*CAUSE_FILTERS):
         return "No cause is muted."
     if words := view.query.get("q"):
         where = "latest error" if what == "cause" else "error"
@@ -311,20 +319,23 @@ def _empty_message(view: View, what: str) -> str:
 
 def _build_list_controls(view: View, here: str, filtered: bool) -> dict[str, Any]:
     """Build the tabs and the filter form, preserving the selection."""
-    query = view.filters("job", "reason", "tenant", "since", "q")
-    tabs = (
+    query = view.filters(*CAUSE_FILTERS)
+    # These filters have no field, and no list of causes applies them.
+    fixed = view.filters("correlation", "cause") if here == "letters" else {}
+    tabs = [
         ("causes", "By cause", build_url("/causes", query)),
-        ("letters", "All", build_url("/dead-letters", query)),
-        ("muted", "Muted", "/causes?which=muted"),
-        ("closed", "Closed", "/causes?which=closed"),
-    )
+        ("letters", "All", build_url("/dead-letters", query | fixed)),
+        ("muted", "Muted", build_url("/causes", query, which="muted")),
+        ("closed", "Closed", build_url("/causes", query, which="closed")),
+    ]
+    if "correlation" in fixed:
+        tabs = [tab for tab in tabs if tab[0] == "letters"]
     jobs, tenants, _ = view.causes.names()
     since = [("", "Any time"), *SINCE.items()]
     kept = view.filters("which")
-    cause_id = view.filters("cause") if here == "letters" else {}
     return {
         "tabs": [{"text": text, "href": href, "here": name == here} for name, text, href in tabs],
-        "kept": kept | cause_id,
+        "kept": kept | fixed,
         "search": {"name": "q", "value": view.query.get("q", ""), "text": "Text in the error, e.g. ledger-api"}
         if view.may("view_payload")
         else None,
@@ -351,21 +362,25 @@ def pick(view: View, name: str, label: str, choices: list[tuple[str, str]]) -> d
 
 
 def cause(view: View, cause_id: int) -> Rendering:
-    """Show one cause."""
-    found = view.causes.get(cause_id)
-    bars = view.causes.bars([found]).get(found.id, [])
+    """Show one cause, or its part of the tenant that the list was filtered by."""
+    tenant = get_tenant(view)
+    filters = view.filters(*CAUSE_FILTERS)
+    found = view.causes.get(cause_id, tenant)
+    bars = view.causes.bars([found], tenant).get(found.id, [])
     status = get_cause_status(found, view.clock, bars)
     summary = advise(view, found)
-    which = replace(cause_filter(found), unresolved=found.state is not State.closed)
+    which = replace(cause_filter(view, found), unresolved=found.state is not State.closed)
     page = _find_page(view, which, ROWS // 2)
-    affected = view.causes.affected(found)
+    affected = view.causes.affected(found, tenant)
     operation = active_bulk(view) or _find_unfinished_bulk(view, found)
     is_replaying = operation is not None and operation.state is ActState.running
     oldest = _select_oldest(view, found) if view.may("replay") else []
     buttons = get_cause_buttons(view, found, summary.is_safe and not found.retries, oldest, is_replaying=is_replaying)
     queues = view.reader.letters.find_queues([letter_id for letter_id, _ in oldest])
     if view.may("edit") and found.pending and not is_replaying and _is_misrouted(queues, {found.reason}):
-        redirect = Button("redirect", "Replay to another queue…", href=f"/dead-letters?cause={found.id}")
+        redirect = Button(
+            "redirect", "Replay to another queue…", href=build_url("/dead-letters", filters, cause=found.id)
+        )
         buttons.insert(sum(button.name.startswith(("probe", "replay")) for button in buttons), redirect)
     notes = get_note_buttons(view, found)
     hours = [f"{view.clock.local(view.clock.now - timedelta(hours=ago)):%H:%M}" for ago in (3, 2, 1)]
@@ -377,6 +392,7 @@ def cause(view: View, cause_id: int) -> Rendering:
         "frames": application_frames(example.traceback) if example else "",
         "preview": _preview(view, which, asked) if asked in ("replay", "discard") else None,
         "cause": found,
+        "filters": filters,
         "error": name_error(found),
         "status": status,
         "summary": summary,
@@ -387,7 +403,7 @@ def cause(view: View, cause_id: int) -> Rendering:
         "do": asked,
         "active_bulk": operation,
         "queues": queues,
-        "messages": CauseMessages(view.reader, view.causes).summarize(found) if found.open > 1 else None,
+        "messages": CauseMessages(view.reader, view.causes).summarize(found, tenant=tenant) if found.open > 1 else None,
         "writes_once": WRITES_ONCE,
         "permission_hint": permission_hint(view, "replay") if found.pending else "",
         "notes": notes,
@@ -410,21 +426,28 @@ def advise(view: View, found: Cause) -> FailureSummary:
     return summarize_cause(found, atomic=atomic, external=external, may_probe=view.may("replay") and view.may("bulk"))
 
 
-def cause_filter(cause: Cause) -> Filter:
-    """Return the filter that selects a cause's dead letters."""
-    return Filter(consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint)
+def get_tenant(view: View) -> str | None:
+    """Return the tenant by which the page is filtered."""
+    return view.query.get("tenant") or None
+
+
+def cause_filter(view: View, cause: Cause) -> Filter:
+    """Return the filter that selects the dead letters on a cause's page."""
+    return Filter(consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint, tenant=get_tenant(view))
 
 
 def select_probe(view: View, found: Cause) -> list[tuple[int, int]]:
     """Return the ID and replay count of the oldest dead letters that this user may replay in bulk."""
-    return view.reader.narrowed(Permission.replay, Permission.bulk).letters.select_pending(cause_filter(found), PROBE)
+    return view.reader.narrowed(Permission.replay, Permission.bulk).letters.select_pending(
+        cause_filter(view, found), PROBE
+    )
 
 
 def _select_oldest(view: View, found: Cause) -> list[tuple[int, int]]:
     """Return what a button without a confirmation would replay: a probe, or the only pending dead letter."""
     if found.pending > PROBE and view.may("bulk"):
         return select_probe(view, found)
-    return view.reader.letters.select_pending(cause_filter(found), PROBE)
+    return view.reader.letters.select_pending(cause_filter(view, found), PROBE)
 
 
 def _offer_current_limits(admin: Admin, reasons: set[str], ids: Sequence[int]) -> bool | None:

@@ -22,6 +22,7 @@ from harness.ops.console.views.waits import format_count, get_error
 from harness.ops.jobs.workers import WorkerStatus
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.letters.messages import CauseMessages
+from harness.ops.letters.standing import read_standing
 from harness.outcomes.state import Wait
 from harness.store.dead_letter_search import Filter
 from harness.store.monitoring.heartbeats import BEAT, RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
@@ -70,7 +71,8 @@ class Item:
 
 def overview(view: View) -> Rendering:
     """Show urgent problems, other open causes and live activity."""
-    causes = _find_failures(view, muted=False)
+    standing = read_standing(view.causes, MAX_READ)
+    causes = _without_cancelled(standing.causes)
     bars = view.causes.bars(causes)
     alerts = view.reader.alerting.find_open()
     process_list = processes(view, alerts)
@@ -99,13 +101,14 @@ def overview(view: View) -> Rendering:
     model: dict[str, Any] = {
         "headline": headline,
         "lead": lead,
+        "open_count": standing.open_count,
         "now": now,
         "later": later,
         "process_list": process_list,
         "activity": activity,
         "tallest": max((count for item in (*now, *later) for count in item.bars), default=0),
     }
-    recent = [act for act in view.reader.bulk.find(limit=10) if view.clock.age(act.created_at) < DAY]
+    recent = [act for act in standing.operations if view.clock.age(act.created_at) < DAY]
     model["replays"] = replays = [act for act in recent if act.action == "replay"]
     named = {act.cause_id for act in replays} - {None}
     model["causes"] = {each.id: get_title(each) for each in view.causes.find(ids=named)} if named else {}
@@ -121,8 +124,8 @@ def build_activity(view: View) -> dict[str, Any]:
     return model | {"queues": system.queue_states(system.workers()), "throughput": system.throughput(BARS)}
 
 
-def _find_failures(view: View, *, muted: bool) -> list[Cause]:
-    return [cause for cause in view.causes.find(muted=muted, limit=MAX_READ) if cause.state is not State.cancelled]
+def _without_cancelled(causes: Sequence[Cause]) -> list[Cause]:
+    return [cause for cause in causes if cause.state is not State.cancelled]
 
 
 def _stall_causes(view: View, alerts: Mapping[str, Any]) -> list[Item]:
@@ -301,7 +304,7 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
         return "No access to any tenant", "This page cannot show whether tasks are failing."
     if later:
         return "Nothing urgent", kept
-    if count := sum(cause.open for cause in _find_failures(view, muted=True)):
+    if count := sum(cause.open for cause in _without_cancelled(view.causes.find(muted=True, limit=MAX_READ))):
         return "Nothing urgent", f"Muted causes have {pluralize(count, 'open dead letter')}."
     newest = view.reader.letters.find(Filter(unresolved=True), limit=1, payload=False).rows
     if newest and newest[0].reason != Reason.revoked:

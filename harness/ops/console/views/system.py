@@ -1,6 +1,5 @@
 """The system and audit pages."""
 
-from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -10,21 +9,20 @@ from harness.ops.admin import Admin
 from harness.ops.audit.seals import verify
 from harness.ops.checks.finding import Finding, Severity
 from harness.ops.checks.run import diagnose
+from harness.ops.console.format import build_url
 from harness.ops.console.view import ROWS, Rendering, View
 from harness.ops.console.views.letters import Pages, pick
 from harness.ops.console.views.overview import processes
 from harness.ops.console.views.workers import describe_unhealthy
 from harness.ops.letters.reading import MAX_COUNT
 from harness.schema.tables import ALL_TENANTS
-from harness.store.audit import Action
+from harness.store.audit import PART_OF, Action
 from harness.store.pauses import What
 
 #: Seconds for which stale check and seal results are shown while they are recomputed.
 CHECKS_GRACE = 60.0
 #: The rows of the audit log that each query of a page reads. One action on many dead letters has a row for each.
 BATCHES = (ROWS + 1, 500, 5000, 5000)
-#: The longest gap between two rows of one action.
-SAME_ACTION = timedelta(minutes=1)
 #: The description of each action. `{}` is its subject.
 DESCRIPTIONS: dict[str, str] = {
     Action.dead_lettered: "wrote {}",
@@ -108,17 +106,18 @@ def _warning(finding: Finding) -> dict[str, str]:
 
 def audit(view: View) -> Rendering:
     """Show the audit log, newest first."""
-    groups, is_cut = _read_groups(view)
+    groups, before = _read_groups(view)
     heading, lead = _describe_integrity(view.reader)
-    shown = groups[:ROWS]
-    filtered = bool(view.filters("who", "what", "q"))
+    filtered = bool(view.filters("who", "what", "q", PART_OF))
+    if view.query.get(PART_OF):
+        lead = f"The entries of one action. {lead}"
     model = {
         "heading": heading,
         "lead": lead,
-        "entries": [_entry(rows, is_cut=is_cut and rows is groups[-1]) for rows in shown],
-        "pages": Pages("", view.link(before=shown[-1][-1]["id"]) if is_cut or len(groups) > ROWS else ""),
+        "entries": [_entry(rows, may_continue=before is not None) for rows in groups],
+        "pages": Pages("", view.link(before=before) if before else ""),
         "search": {"name": "q", "value": view.query.get("q", ""), "text": "ID of a job or dead letter"},
-        "kept": {},
+        "kept": view.filters(PART_OF),
         "picks": [
             pick(view, "what", "Action", [("", "By operators"), *_CHOICES]),
             {"name": "who", "label": "Actor", "choices": None, "value": view.query.get("who", "")},
@@ -130,21 +129,22 @@ def audit(view: View) -> Rendering:
     return Rendering("audit.html", model, "audit")
 
 
-def _read_groups(view: View) -> tuple[list[list[dict[str, Any]]], bool]:
-    """Read the log until more than a page of entries has begun. The flag says that the last one may have more rows."""
-    groups: list[list[dict[str, Any]]] = []
+def _read_groups(view: View) -> tuple[list[list[dict[str, Any]]], int | None]:
+    """Return a page of actions, each with its rows, and the cursor of the next page if there is one."""
+    groups: dict[str | int, list[dict[str, Any]]] = {}
     before = view.number("before")
+    is_one_action = bool(view.query.get(PART_OF))
     for size in BATCHES:
         rows = _read_rows(view, size, before)
         for row in rows:
-            if groups and _continues(groups[-1][-1], row):
-                groups[-1].append(row)
-            else:
-                groups.append([row])
-        if len(rows) < size or len(groups) > ROWS:
-            return groups, False
-        before = rows[-1]["id"]
-    return groups, True
+            key = row["id"] if is_one_action else row["details"].get(PART_OF, row["id"])
+            if key not in groups and len(groups) == ROWS:
+                return [*groups.values()], before
+            groups.setdefault(key, []).append(row)
+            before = row["id"]
+        if len(rows) < size:
+            return [*groups.values()], None
+    return [*groups.values()], before
 
 
 def _read_rows(view: View, limit: int, before: int | None) -> list[dict[str, Any]]:
@@ -152,6 +152,7 @@ def _read_rows(view: View, limit: int, before: int | None) -> list[dict[str, Any
     words = view.query.get("q") or None
     default = None if words else OPERATOR_ACTIONS
     which: dict[str, Any] = {"actor": view.query.get("who", "").strip() or None, "limit": limit, "before": before}
+    which[PART_OF] = view.query.get(PART_OF) or None
     find = partial(view.reader.audit_log.find, action=action if action in list(Action) else default, **which)
     rows = find(job_id=words)
     if (letter_id := view.number("q")) is not None:
@@ -198,21 +199,12 @@ _CHOICES = (
 )
 
 
-def _continues(newer: dict[str, Any], older: dict[str, Any]) -> bool:
-    """Return whether two adjacent rows record one action on dead letters. That includes the start of a bulk one."""
-    if not newer["letter_id"] or (newer["actor"], newer["reason"]) != (older["actor"], older["reason"]):
-        return False
-    if older["action"] == Action.bulk:
-        return bool(_BULK_VERBS.get(newer["action"]) == _get_bulk_verb(older["details"]))
-    return bool(older["letter_id"] and newer["action"] == older["action"] and newer["at"] - older["at"] < SAME_ACTION)
-
-
 def _get_bulk_verb(details: dict[str, Any]) -> str:
     """Return what a bulk action did. A paced one stores its verb, and an immediate one the action of its entries."""
     return str(details.get("action") or _BULK_VERBS.get(details["act"], "operation"))
 
 
-def _entry(rows: list[dict[str, Any]], *, is_cut: bool) -> dict[str, Any]:
+def _entry(rows: list[dict[str, Any]], *, may_continue: bool) -> dict[str, Any]:
     row = rows[0]
     count = len({each["letter_id"] for each in rows} - {None})
     letter = row["letter_id"]
@@ -227,11 +219,12 @@ def _entry(rows: list[dict[str, Any]], *, is_cut: bool) -> dict[str, Any]:
         about = f"cause {cause}"
     if count > 1:
         what, about = pluralize(count, "dead letter"), f"{about} and {pluralize(count - 1, 'other')}"
+        href = build_url("/audit", part_of=details[PART_OF])
     total = (rows[-1]["details"] or {}).get("dead_letters")  # a bulk operation's own row is the oldest
     if count and total and total > count:
         what = f"{count:,} of {pluralize(total, 'dead letter')}"
-    elif is_cut and count > 1:
-        what = f"{what}, continued on the next page"
+    elif may_continue and count > 1 and rows[-1]["action"] != Action.bulk:
+        what = f"at least {what}"
     action = "unmuted" if row["action"] == Action.muted and details.get("seconds") == 0 else row["action"]
     description = DESCRIPTIONS.get(action, action.replace("_", " ") + " {}").replace("{}", what)
     if action == Action.bulk and total:

@@ -31,7 +31,9 @@ def work(place: Place) -> int:
 
 
 def begin(console: Console, code: int = 202, query: str = "", **body: Any) -> dict[str, Any]:
-    got = console.client(*MAY, name="kim").post(f"{API}/dead-letters/bulk?{query}", json={"rate": None, **body})
+    got = console.client(*MAY, name="kim").post(
+        f"{API}/dead-letters/bulk?{query}", json={"rate": None, "stop_after": None, **body}
+    )
     assert got.status_code == code, got.text
     answer: dict[str, Any] = got.json()
     return answer
@@ -80,7 +82,8 @@ ROWS = """
     UNION ALL SELECT 'inbox', to_jsonb(i) - ARRAY['id', 'created_at', 'available_at', 'letter_id', 'generation', 'xid']
     FROM core.inbox i
     UNION ALL SELECT 'fence', to_jsonb(f) - ARRAY['processed_at'] FROM core.processed_jobs f
-    UNION ALL SELECT 'audit', to_jsonb(a) - ARRAY['id', 'at', 'letter_id'] FROM core.audit_log a WHERE action <> 'bulk'
+    UNION ALL SELECT 'audit', (to_jsonb(a) - ARRAY['id', 'at', 'letter_id']) #- '{details,part_of}'
+    FROM core.audit_log a WHERE action <> 'bulk'
     UNION ALL SELECT 'result', jsonb_build_array(result, error IS NULL) FROM core.bulk_dead_letters
     ORDER BY 1, 2
 """
@@ -133,7 +136,7 @@ def test_bulk_skips_dead_letters_handled_elsewhere(console: Console, place: Plac
 def test_bulk_honours_rate_and_failure_limit(console: Console, place: Place) -> None:
     for number in range(8):
         place.dead(f"j{number}", tenant="A")
-    act = begin(console, action="replay", expect=8, rate=1 / 64, stop_after=1)
+    act = begin(console, action="replay", expect=8, rate=1 / 64, stop_after=2)
     place.run("UPDATE core.bulk_acts SET paced_at = now() - interval '1 hour'")
     assert work(place) == 1  # idle time allows no burst
     assert work(place) == 0
@@ -141,10 +144,11 @@ def test_bulk_honours_rate_and_failure_limit(console: Console, place: Place) -> 
     assert work(place) == 1
     place.run("DELETE FROM core.inbox")
     place.dead("j0", tenant="A")
+    place.dead("j1", tenant="A")
     place.run("UPDATE core.bulk_acts SET paced_at = paced_at - interval '64 s'")
     work(place)
     stopped = state(console, act)
-    assert (stopped["state"], stopped["failed_again"]) == ("stopped", 1)
+    assert (stopped["state"], stopped["failed_again"]) == ("stopped", 2)
     assert work(place) == 0
 
 

@@ -42,7 +42,7 @@ def count_reads():
 
 
 def start_replay(client, count):
-    body = {"action": "replay", "expect": count, "rate": None, "stop_after": 1}
+    body = {"action": "replay", "expect": count, "rate": None, "stop_after": count}
     assert client.post("/api/v1/dead-letters/bulk", json=body).status_code == 202
 
 
@@ -67,7 +67,7 @@ def client(console, place):
     client = console.client(*EVERYTHING)
     start_replay(client, JOBS)
     advance(place)
-    place.run("UPDATE core.bulk_acts SET state = 'running', ended_at = NULL")
+    place.run("UPDATE core.bulk_acts SET state = 'running', ended_at = NULL, stop_after = 1")
     return client
 
 
@@ -82,7 +82,7 @@ def test_status_checks_only_the_oldest_jobs_of_each_operation(client, place, mon
     place.dead("late")
     start_replay(client, 1)
     advance(place)
-    place.run("UPDATE core.bulk_acts SET state = 'running', ended_at = NULL")
+    place.run("UPDATE core.bulk_acts SET state = 'running', ended_at = NULL, stop_after = 1")
     place.run("UPDATE core.inbox SET failures = (SELECT failures FROM core.dead_letters LIMIT 1)")
     assert [operation["retrying"] for operation in client.get("/api/v1/bulk").json()] == [1, 11]
 

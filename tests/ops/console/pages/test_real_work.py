@@ -112,10 +112,10 @@ def test_terminated_task_has_a_page_and_counts_in_the_trends(shop):
 
 def test_reused_id_shows_the_first_arguments_and_links_to_the_conflict(shop):
     shop.send("charge", "reused", order_id=111)
-    shop.read("/jobs?id=reused", "It took effect.*order_id 111")
+    shop.read("/jobs?id=reused", "Completed Started.*order_id 111")
     shop.send("charge", "reused", order_id=222)
     shop.read("/runs?q=order_id=222", "Failed")
-    shop.read("/jobs?id=reused", "It took effect.*order_id 111")
+    shop.read("/jobs?id=reused", "Completed Started.*order_id 111")
     expect(shop.page.locator("main")).not_to_contain_text("order_id 222")
     shop.page.get_by_role("link", name=re.compile(r"^dead letter \d")).click()
     expect(shop.page.locator("h1")).to_contain_text("Conflict")
