@@ -31,7 +31,7 @@ ROUTES = (
     *("/dead-letters", "/dead-letters?argument=account:7", "/dead-letters/7", "/causes", "/jobs/job-7", "/inbox"),
     *("/audit", "/metrics"),
 )
-#: Each task has a hundredth of the dead letters, and an action uses them up.
+#: Each task has a hundredth of the dead letters and of the waiting jobs, and an action uses them up.
 _tasks = (f"pay{number}" for number in range(11, 100) if number % 10)
 
 
@@ -115,6 +115,7 @@ def list_cli_cases(sites: dict[int, Site]) -> Iterator[Case]:
     yield from map(reading, COMMANDS)
     yield acting("dead-letters replay")
     yield acting("dead-letters discard --note obsolete")
+    yield acting("inbox cancel --note obsolete")
 
 
 def list_api_cases(sites: dict[int, Site]) -> Iterator[Case]:

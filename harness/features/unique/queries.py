@@ -362,6 +362,11 @@ class UniqueJobs:
         values = {"service": service, "ids": [*job_ids], **tenants.parameters}
         return [Merged(*row) for row in session.execute(text(query), values)]
 
+    def find_survivors(self, session: Session, job_ids: Sequence[str]) -> set[str]:
+        """Return those of these IDs into which a job of any consumer was merged."""
+        query = f"SELECT DISTINCT survivor FROM {self._merged} WHERE survivor = ANY(:ids) AND NOT skipped"
+        return set(session.scalars(text(query), {"ids": [*job_ids]}))
+
     def list_merged_into(self, session: Session, key: Key) -> list[str]:
         """Return the IDs of all jobs that a job stands in for."""
         query = f"""

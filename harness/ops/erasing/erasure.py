@@ -29,6 +29,7 @@ from harness.ops.errors import requiring_audit
 from harness.ops.jobs.actions import JobSteering
 from harness.ops.jobs.running import RunningJobs
 from harness.ops.letters.actions import DeadLetterReview
+from harness.ops.letters.bulk import MAX_BULK
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import PageCursor
@@ -206,7 +207,8 @@ class Eraser(Collaborator):
         JobSteering(self.scope).cancel_rows(self._find_waiting(subject), reason)
         with self.scope.begin() as session:
             open_ = self._sql.find_open(session, subject)
-        DeadLetterReview(self.scope).discard_many(open_, reason)
+        for letter_ids in batched(open_, MAX_BULK, strict=False):
+            DeadLetterReview(self.scope).discard_many(letter_ids, reason, in_batches=True)
 
     def _delete(self, subject: Subject, reason: str, erased: Erased) -> None:
         attachments = set[str]()

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
+from itertools import batched
 from typing import Any
 
 from harness.arguments.masks import refuse_masks
@@ -17,6 +18,7 @@ from harness.ops.access.scope import Collaborator, Scope, Then, noop
 from harness.ops.errors import Forbidden, NotFound, requiring_audit
 from harness.ops.jobs import steer
 from harness.ops.jobs.cancel import cancel_job, cancel_unless_started, cancel_waiting
+from harness.ops.jobs.cancel_batches import BATCH, cancel_batch
 from harness.ops.jobs.rescheduling import Rescheduled, reschedule
 from harness.ops.jobs.running import RunningJobs
 from harness.ops.jobs.terminate import terminate_job, terminate_task
@@ -143,16 +145,21 @@ class JobSteering(Collaborator):
 
     @requiring_audit()
     def cancel_rows(self, row_ids: Sequence[int], reason: str, *, then: Then = noop) -> list[str]:
-        """Cancel selected jobs, one transaction each, and return their IDs. Those that have started are skipped."""
-        reason, cancelled = check_reason(reason), []
-        for row_id in self.select(JobFilter(row_ids=tuple(row_ids)), len(row_ids)):
-            with self.scope.begin() as session:
-                row = self.store.inbox.get(session, row_id)
-            if row and (job_id := cancel_unless_started(self.harness, row, self.actor, reason)) is not None:
-                cancelled.append(job_id)
+        """Cancel selected jobs in batches, and return their IDs. Those that have started are skipped."""
+        reason = check_reason(reason)
+        cancelled = []
+        for batch in batched(self.select(JobFilter(row_ids=tuple(row_ids)), len(row_ids)), BATCH, strict=False):
+            together = cancel_batch(self.harness, batch, self.actor, reason)
+            job_ids = (together[each] if each in together else self._cancel_row(each, reason) for each in batch)
+            cancelled += [job_id for job_id in job_ids if job_id is not None]
         with self.scope.begin() as session:
             then(session, cancelled)
         return cancelled
+
+    def _cancel_row(self, row_id: int, reason: str) -> str | None:
+        with self.scope.begin() as session:
+            row = self.store.inbox.get(session, row_id)
+        return None if row is None else cancel_unless_started(self.harness, row, self.actor, reason)
 
     @requiring_audit()
     def stop(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> Cancellation:

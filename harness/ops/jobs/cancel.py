@@ -161,7 +161,7 @@ def cancel_waiting(
     name = quote_positional(job_id)
     if not rows:
         raise NotInInbox(f"Job {escape(job_id)} is not waiting in the inbox. See: celery -A yourapp harness job {name}")
-    if any(_has_callbacks(harness, row) for row in rows if not is_outbox(row.service)):
+    if any(has_callbacks(harness, row) for row in rows if not is_outbox(row.service)):
         raise Refused(
             f"Job {escape(job_id)} has callbacks or is part of a chord, which only a worker can notify. Run "
             f"`celery -A yourapp control revoke {name}`, then celery -A yourapp harness inbox now {name}"
@@ -170,7 +170,7 @@ def cancel_waiting(
     dead.append(_cancel_row(harness, rows[-1], actor, reason, then))
     if not is_shared:  # the result backend has one entry per ID
         for row in rows:
-            _mark_revoked(harness, Key(job_id, row.consumer), actor)
+            mark_revoked(harness, Key(job_id, row.consumer), actor)
     return dead
 
 
@@ -190,13 +190,13 @@ def cancel_unless_started(harness: Runtime, row: InboxRow, actor: str, reason: s
     """Cancel one row of a selection, and return its job's ID. Return None if the job has started."""
     is_message = is_outbox(row.service)
     job_id = str(row.message.headers.get("id", row.job_id)) if is_message else row.job_id
-    if not is_message and _has_callbacks(harness, row):
+    if not is_message and has_callbacks(harness, row):
         return job_id if cancel_job(harness, job_id, actor, reason, task=row.task) is Cancellation.cancelled else None
     try:
         _cancel_row(harness, row, actor, reason, wait_ms=BUSY_AFTER_MS)
     except NotWaiting, JobBusy:
         return None
-    _mark_revoked(harness, Key(job_id, row.consumer), actor)
+    mark_revoked(harness, Key(job_id, row.consumer), actor)
     return job_id
 
 
@@ -316,20 +316,22 @@ def _build_delivery(harness: Runtime, row: InboxRow, actor: str) -> Delivery:
     return replace(delivery, arrival=replace(delivery.arrival, job_id=job_id))
 
 
-def _mark_revoked(harness: Runtime, key: Key, actor: str) -> None:
+def mark_revoked(harness: Runtime, key: Key, actor: str, *, may_be_survivor: bool = True) -> None:
     """Tell the result backend that a job is cancelled, as are those that were merged into it. Never raises."""
     unique = harness.store.get(UniqueJobs)
     reason = f"cancelled by {actor}"
     with suppress(Exception):  # the cancellation has committed, and each backend has its own errors
         backend = harness.app.backend
         backend.mark_as_revoked(key.job_id, reason)
+        if not may_be_survivor:
+            return
         with harness.database.begin("read_merged") as session:
             merged = unique.list_merged_into(session, key) if unique.exists(session) else []
         for job_id in merged:
             backend.mark_as_revoked(job_id, reason)
 
 
-def _has_callbacks(harness: Runtime, row: InboxRow) -> bool:
+def has_callbacks(harness: Runtime, row: InboxRow) -> bool:
     """Return whether the job has callbacks. False if its message cannot be decoded."""
     try:
         payload = decode_payload(row.message, harness.accepts)
@@ -424,7 +426,7 @@ class _Canceller:
         except NotWaiting, JobBusy:
             return False
         if not found.shares_id:  # the result backend has one entry for each ID
-            _mark_revoked(harness, Key(self.job_id, row.consumer), self.actor)
+            mark_revoked(harness, Key(self.job_id, row.consumer), self.actor)
         return True
 
     def cancel_if_deferred(self, found: _Found) -> bool:
@@ -442,7 +444,7 @@ class _Canceller:
 
     def _notify_callbacks(self, session: Session, row: InboxRow) -> None:
         """Publish the message once more. A worker that finds the job dead calls its errbacks and fails its chord."""
-        if _has_callbacks(self.harness, row):
+        if has_callbacks(self.harness, row):
             message = replace(row.message, headers=row.message.headers | {"eta": None, CANCELLED: True})
             captured = Captured(row.task, message, "", message.queue, (), None)
             run_steps(self.harness, session, insert_into_outbox(self.harness, captured))
