@@ -212,7 +212,7 @@ class Load:
             httpx2.Client(base_url=f"{url}/api/v1", headers=self.headers, timeout=60) as client,
         ):
             begun = time.monotonic()
-            body = {"action": "replay", "expect": count, "limit": count, "rate": None}
+            body = {"action": "replay", "expect": count, "limit": count, "rate": None, "stop_after": None}
             act = client.post("/dead-letters/bulk", json=body)
             assert act.status_code == 202, act.text
             while True:

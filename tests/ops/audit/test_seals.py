@@ -215,7 +215,8 @@ def test_every_action_is_audited(place: Place) -> None:
         ("replayed", ids[0], "the bank is back"),
         ("replayed", ids[1], "the bank is back"),
     ]
-    assert run()[1].details == {"act": "replayed", "dead_letters": 2}
+    [part_of] = {row.details["part_of"] for row in run()[1:]}
+    assert run()[1].details == {"act": "replayed", "dead_letters": 2, "part_of": part_of}
 
     with place.database.begin() as session:
         assert place.store.dead_letters.resolve(session, Key("a", "billing/pay"), "w1@host") == ids[0]
