@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -31,18 +31,13 @@ class Rescheduled:
     """The IDs of the jobs that were `changed`, and of those that wait but were `kept` as they are.
 
     `warning` says why they were kept, and what else stops a job from running at its new time. It names no ID or key.
-    `already_due` has those of `kept` that were to run now, and keep their place in the queue.
+    `due` has those that are due as requested: the changed ones, and for Run now those that already were.
     """
 
     changed: list[str]
     kept: list[str]
     warning: str
-    already_due: Sequence[str] = ()
-
-    @property
-    def due(self) -> list[str]:
-        """The jobs that are due as requested, whether or not that took a change."""
-        return [*self.changed, *self.already_due]
+    due: list[str] = field(default_factory=list)
 
 
 def reschedule(
@@ -61,7 +56,7 @@ def reschedule(
         now = session.execute(select(func.now())).scalar_one()
         at = until.astimezone(UTC) if isinstance(until, datetime) else now + timedelta(seconds=until or 0)
         pauses = store.pauses.in_force(session, service) if until is None else []
-        moved, kept, already_due = [], [], []
+        moved, kept, due = [], [], []
         remarks = Counter[str]()
         for row in store.waiting.lock_movable(session, service, which):
             fields = _read_fields(harness, session, row)
@@ -74,11 +69,12 @@ def reschedule(
                 remarks[_ETA_IN_BODY] += 1
             elif until is None and row.kind is Wait.relay and (eta is None or eta <= now):
                 kept.append(row)
-                already_due.append(row.job_id)
+                due.append(row.job_id)
                 obstacles = _list_obstacles(row, fields, at, pauses, is_now=True)
                 remarks.update(f"already due, and {each}" for each in obstacles or [_describe_queue(harness, row)])
             else:
                 moved.append(row)
+                due.append(row.job_id)
                 remarks.update(_list_obstacles(row, fields, at, pauses, is_now=until is None))
         store.waiting.set_due(session, moved, at, only_earlier=until is None)
         if moved:
@@ -88,7 +84,7 @@ def reschedule(
             session.execute(insert(store.audit.table), entries)
             hint_after_commit(session, session.connection(), store.wake.channel, service)
         warning = " ".join(_build_sentence(remark, count, len(moved) + len(kept)) for remark, count in remarks.items())
-        result = Rescheduled([row.job_id for row in moved], [row.job_id for row in kept], warning, already_due)
+        result = Rescheduled([row.job_id for row in moved], [row.job_id for row in kept], warning, due)
         then(session, result)
     return result
 

@@ -356,7 +356,7 @@ def _postpone(view: View, form: Form, ids: Sequence[int]) -> str | Notice:
 
 
 def _report_move(told: str, result: Rescheduled) -> str | Notice:
-    if result.already_due and not result.changed:
+    if result.due and not result.changed:
         return Notice(result.warning, "Unchanged.", "amber")
     if not result.changed:
         raise NotWaiting(result.warning or "It is no longer waiting.")
