@@ -5,13 +5,13 @@ from typing import Literal, NamedTuple
 
 #: The first key of a stand-in's advisory lock. The `LAST_SEND` numbers that follow it end the wait of one send each.
 LOCK_CLASS = 1_785_000_000
-#: The later sends of a transaction share this number, which bounds its locks.
-LAST_SEND = 64
+#: The later sends of a transaction share this number. Its lock ends the wait of every send.
+LAST_SEND = 500_000
 #: The most transactions that one message names.
 MAX_NAMES = 8
 #: No transaction outlives its server, and a restored copy or a promoted standby has another start time.
 SERVER = "extract(epoch FROM pg_postmaster_start_time())::text"
-_NAME = re.compile(r"[0-9.]{1,20}/(xid|lock)/[1-9][0-9]{0,17}/[1-9][0-9]?")
+_NAME = re.compile(r"[0-9.]{1,20}/(xid|lock)/[1-9][0-9]{0,17}/[1-9][0-9]{0,5}")
 
 
 class SenderName(NamedTuple):

@@ -4,6 +4,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from harness.brokers.messages import SENT_IN
+from harness.core.senders import SERVER
 from tests.rigs.link import linked
 from tests.rigs.workers import ForkedWorker, State, client
 
@@ -27,11 +29,11 @@ class CountedWorker(ForkedWorker):
     app = "tests.transaction.counted"
 
 
-def count(worker, sender, link, task):
+def count(worker, sender, link, task, **options):
     """Return what the task sends once its statements are prepared, which psycopg 3 does at their sixth use."""
     for _ in range(7 if worker.environment["ADAPTER"].endswith("psycopg") else 2):
         link.requests.clear()
-        task_id = sender.send_task(task).id
+        task_id = sender.send_task(task, **options).id
         worker.wait_for_log(f"[{task_id}] succeeded" if task.startswith("plain") else f"completed job_id={task_id}")
     return link.requests[:]
 
@@ -53,6 +55,9 @@ def test_round_trips(servers, database, tmp_path, setup):
         sender = stack.enter_context(client(broker))
         worker.start()
         sent = {task: count(worker, sender, link, task) for task in WORK}
+        [(ended,)] = state.sql(f"SELECT {SERVER} || '/xid/' || pg_current_xact_id() || '/1'")
+        after_sender = count(worker, sender, link, "inserts", headers={SENT_IN: ended})
+        assert len(after_sender) == len(sent["inserts"]), after_sender
         assert state.letters() == []
     assert {task: len(requests) for task, requests in sent.items()} == dict(zip(WORK, EXPECTED[setup], strict=True)), (
         sent

@@ -4,9 +4,10 @@ import asyncio
 from contextlib import closing
 
 import pytest
-from sqlalchemy import select
+from sqlalchemy import select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
+from harness import HarnessError
 from harness.db.dbapi import batching
 from harness.schema.migrations import downgrade
 from tests.compat.app import commands
@@ -150,3 +151,25 @@ def test_time_limit_after_a_deferred_send_names_the_fix(site, order_id, limit):
     site.tasks["polls"].apply_async(task_id=order_id, **{limit: 3})
     letter = until(lambda: site.state.letter(order_id), 60)
     assert (letter.reason, ADVICE in letter.failures[0]["message"]) == ("timed_out", True)
+
+
+def test_result_of_a_late_send_releases_no_earlier_job_until_many_are_awaited(site, order_id):
+    with site.sessions.begin() as session:
+        write(session, order_id)
+        results = [site.send(f"{order_id}-{number}") for number in range(70)]
+        results.pop().get(timeout=60)
+        until(lambda: len(site.state.sql("SELECT FROM core.inbox WHERE sender IS NOT NULL")) == 69, 60)
+        for result in results[:64]:
+            result.ready()
+        assert results[-1].get(timeout=60) is None
+        locks = text("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
+        assert session.scalar(locks) == 65
+    until(lambda: not site.state.sql("SELECT FROM core.inbox"), 60)
+
+
+def test_send_raises_if_its_question_has_aborted_the_transaction(site, order_id, monkeypatch):
+    monkeypatch.setattr("harness.jobs.send.senders.naming.SERVER", "1 / 0")
+    with site.sessions() as session:
+        write(session, order_id)
+        with pytest.raises(HarnessError, match="has aborted the transaction that sends this job"):
+            site.send(order_id)

@@ -12,7 +12,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from harness.brokers.messages import SENT_IN
 from harness.core.senders import MAX_NAMES, parse_names
 from harness.jobs.send.senders import in_django, in_sqlalchemy
-from harness.jobs.send.senders.transaction import SenderTransaction
+from harness.jobs.send.senders.transaction import SenderAborted, SenderTransaction
 from harness.jobs.send.sending import is_sent_apart
 from harness.runtime import Runtime, is_job
 lazy from harness.jobs.send.senders.naming import find_name  # a sender without a transaction needs none
@@ -39,10 +39,10 @@ def list_transactions() -> list[SenderTransaction]:
 
 @contextmanager
 def best_effort() -> Iterator[None]:
-    """Never fail a send or a wait for a result. The job then runs as it would on Celery."""
+    """Let a send or a wait go on after an error that has harmed nothing. The job runs as it would on Celery."""
     try:
         yield
-    except SoftTimeLimitExceeded:
+    except SoftTimeLimitExceeded, SenderAborted:
         raise
     except Exception as error:
         log.debug("Could not ask about the sender's transaction: %r", error)

@@ -3,11 +3,11 @@
 import secrets
 from typing import Any
 
-from harness.core.senders import LOCK_CLASS, SERVER, SenderName
+from harness.core.senders import LAST_SEND, LOCK_CLASS, SERVER, SenderName
 from harness.db.dbapi import batching
 from harness.db.dbapi.drivers import TxStatus, get_backend_pid, get_status, is_asyncpg, strip_proxies, unwrap
 from harness.jobs.send.senders.side_connection import SideConnection
-from harness.jobs.send.senders.transaction import Link, SenderTransaction
+from harness.jobs.send.senders.transaction import Link, SenderAborted, SenderTransaction
 from harness.runtime import Runtime
 
 _XID = "pg_current_xact_id_if_assigned()::text"
@@ -18,6 +18,8 @@ _XID_OF_BACKEND = (
 )
 #: No system has larger process IDs. A pooler makes up a number of 32 bits.
 _LARGEST_PID = 2**22
+#: A transaction that waits for more results releases all of its jobs. The server's table of locks is finite.
+MAX_RELEASES = 64
 
 
 def find_name(harness: Runtime, sender: SenderTransaction, *, may_connect: bool) -> SenderName | None:
@@ -40,6 +42,10 @@ def find_name(harness: Runtime, sender: SenderTransaction, *, may_connect: bool)
 def release(harness: Runtime, sender: SenderTransaction, send: int, *, is_own: bool) -> None:
     """Let the jobs of one of a named transaction's sends start. Unless it `is_own`, its connection may be in use."""
     assert sender.name is not None
+    if LAST_SEND in sender.released:
+        return
+    if len(sender.released) >= MAX_RELEASES:
+        send = LAST_SEND
     lock = sender.name.get_release_lock(send)
     if is_own and _can_ask(sender, Link(sender.raw)):
         _select(sender.raw, f"pg_advisory_xact_lock_shared{lock}")
@@ -65,6 +71,15 @@ def _ask_in_place(sender: SenderTransaction, link: Link) -> SenderName | None:
 
 
 def _select(raw: Any, columns: str) -> list[Any]:
+    try:
+        return _fetch(raw, columns)
+    except Exception as error:
+        if get_status(raw) == TxStatus.FAILED:  # as after a cancel. Its COMMIT would roll back without an error
+            raise SenderAborted(f"PostgreSQL has aborted the transaction that sends this job: {error}") from error
+        raise
+
+
+def _fetch(raw: Any, columns: str) -> list[Any]:
     if not batching.is_async_adapter(raw):
         return [*batching.run(raw, f"SELECT {columns}")[0]]
     result = strip_proxies(unwrap(raw)).pgconn.exec_(f"SELECT {columns}".encode())

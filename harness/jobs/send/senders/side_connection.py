@@ -1,5 +1,6 @@
 """A connection of the process's own, for a transaction whose connection cannot be used without an `await`."""
 
+import logging
 import math
 import os
 import threading
@@ -10,15 +11,20 @@ from weakref import WeakKeyDictionary, finalize
 
 from harness.core.errors import HarnessError
 from harness.core.forks import PerProcess
+from harness.core.text import masked, safe_str
 from harness.db.database import Database
 from harness.db.timeouts.deadlines import WATCHDOG, time_limit
 from harness.jobs.send.senders.transaction import SenderTransaction
+
+log = logging.getLogger("harness")
 
 #: Seconds for which a send may wait for this connection, and for which no send tries again after a failure.
 TIMEOUT = 1.0
 RETRY_AFTER = 30.0
 #: The most advisory locks that one process holds. The server's table of locks is finite.
 MAX_LOCKS = 1000
+
+_NO_CONNECTION = "For %g s, jobs that an AsyncSession sends may not wait for its commit. Could not connect: %s"
 
 type Lock = tuple[int, int]
 
@@ -85,9 +91,14 @@ class SideConnection:
         if time.monotonic() < self._not_before:
             raise NoSideConnection("the harness has no direct connection to its database")
         self._not_before = time.monotonic() + RETRY_AFTER
-        with time_limit(TIMEOUT):
-            self._raw = database.open_unpooled()
-        if self._select("pg_backend_pid()")[0] != self._raw.info.backend_pid:
+        try:
+            with time_limit(TIMEOUT):
+                self._raw = database.open_unpooled()
+            [pid] = self._select("pg_backend_pid()")
+        except Exception as error:
+            log.warning(_NO_CONNECTION, RETRY_AFTER, masked(safe_str(error)))
+            raise
+        if pid != self._raw.info.backend_pid:
             self.close()
             self._not_before = math.inf
             raise NoSideConnection("the harness's connections lead to a pooler")

@@ -4,8 +4,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from harness.core.errors import HarnessError
 from harness.core.senders import LAST_SEND, SenderName
 from harness.runtime import Runtime
+
+
+class SenderAborted(HarnessError):
+    """The statement that asked about the application's transaction has failed, and so has that transaction."""
 
 
 class Link(NamedTuple):

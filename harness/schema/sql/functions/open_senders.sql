@@ -7,6 +7,7 @@ DECLARE
     _open text[] := '{}';
     _name text;
     _part text[];
+    _key bigint;
     _locks bigint[];
 BEGIN
     FOREACH _name IN ARRAY _names LOOP
@@ -16,10 +17,11 @@ BEGIN
         IF _locks IS NULL THEN
             _locks := ARRAY(
                 SELECT (classid::bigint - 1785000000) << 32 | objid::bigint FROM pg_locks
-                WHERE locktype = 'advisory' AND objsubid = 2 AND classid BETWEEN 1785000000 AND 1785000064
+                WHERE locktype = 'advisory' AND objsubid = 2 AND classid BETWEEN 1785000000 AND 1785500000
             );
         END IF;
-        CONTINUE WHEN _part[4]::bigint << 32 | _part[3]::bigint % 2147483648 = ANY(_locks);
+        _key := _part[3]::bigint % 2147483648;
+        CONTINUE WHEN ARRAY[_part[4]::bigint << 32 | _key, 500000::bigint << 32 | _key] && _locks;
         -- A snapshot that lasts may be older than the release of a lock.
         CONTINUE WHEN _part[2] = 'lock' AND _part[3]::bigint <> ALL(_locks)
             AND current_setting('transaction_isolation') = 'read committed';
