@@ -331,3 +331,15 @@ def test_prompt_confirms_no_dead_letter_that_fails_again_while_it_waits(shell, p
     monkeypatch.setattr("harness.ops.cli.letters.dead_letters.confirm", fail_again)
     assert "failed again" in shell("dead-letters", *words, "--task", "pay", code=1 if "--rate" in words else 4).stderr
     assert place.letter(letters[0]).status == "pending_review"
+
+
+def test_discard_above_the_limit_is_refused_until_it_is_narrowed(place, shell, monkeypatch):
+    monkeypatch.setattr("harness.ops.letters.bulk.MAX_BULK", 2)
+    for job_id in "abc":
+        place.dead(job_id)
+    discard = ("dead-letters", "discard", "--task", "pay", "--note", "tests", "--yes")
+    count = "SELECT count(*) FROM core.dead_letters WHERE status = 'discarded'"
+    assert "--limit" in shell(*discard, code=1).stderr
+    assert place.one(count) == 0
+    shell(*discard, "--limit", 2)
+    assert place.one(count) == 2

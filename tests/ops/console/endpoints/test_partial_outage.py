@@ -16,7 +16,8 @@ def test_each_success_excuses_one_earlier_retry(console, place, outcomes, unsent
     for number, outcome in enumerate([*outcomes, "last"]):
         place.dead(f"{outcome}{number}")
     client = console.client(*EVERYTHING)
-    client.post("/api/v1/dead-letters/bulk", json={"action": "replay", "expect": len(outcomes) + 1, "rate": 0.001})
+    body = {"action": "replay", "expect": len(outcomes) + 1, "rate": 0.001, "stop_after": None}
+    client.post("/api/v1/dead-letters/bulk", json=body)
 
     def allow_one():
         place.run("UPDATE core.bulk_acts SET paced_at = now()")
@@ -25,6 +26,7 @@ def test_each_success_excuses_one_earlier_retry(console, place, outcomes, unsent
     for _ in outcomes:
         allow_one()
     assert client.get("/api/v1/bulk/1").json()["waiting"] == 1
+    place.run("UPDATE core.bulk_acts SET stop_after = 5")  # only now, so that all ten are in flight
     place.run("UPDATE core.inbox SET attempts = 1, failures = (SELECT failures FROM core.dead_letters LIMIT 1)")
     place.run("DELETE FROM core.inbox WHERE starts_with(job_id, 'S')")
     place.run("UPDATE core.processed_jobs SET state = 'done' WHERE starts_with(job_id, 'S')")
