@@ -2,12 +2,14 @@
 
 import json
 import os
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from uuid import uuid4
 
 from celery import Celery
 
+from benchmarks.servers import Sql
 from harness.testing import Worker
 from tests.project.docs.pages import DOCS, ROOT, blocks
 from tests.rigs import forked
@@ -172,7 +174,8 @@ class Shop:
         self.wait_until_idle(seconds)
 
     def wait_until_idle(self, seconds: float = 120) -> None:
-        self.worker.until(lambda: not self.sql("SELECT 1 FROM core.inbox LIMIT 1"), seconds, "the inbox is empty")
+        with closing(Sql(self.environment["DATABASE_URL"])) as sql:  # connecting costs more than a job does
+            self.worker.until(lambda: not sql.rows("SELECT 1 FROM core.inbox LIMIT 1"), seconds, "the inbox is empty")
 
     def command(self, *arguments: str) -> None:
         done = forked.celery(["-A", "shop.celery", "harness", *arguments], os.environ | self.environment, self.folder)
