@@ -17,13 +17,22 @@ from harness.runtime import Runtime, has_harness
 from harness.testing.rehearsal import remedies
 from harness.testing.rehearsal.backlog import Unfinished
 from harness.testing.rehearsal.faults import Faults
-from harness.testing.rehearsal.journal import Called
-from harness.testing.rehearsal.report import Rehearsal, RehearsalError, RehearsalFailed, Trial, Verdict, format_value
+from harness.testing.rehearsal.journal import Called, Fetched, RunEnded
+from harness.testing.rehearsal.report import (
+    Rehearsal,
+    RehearsalError,
+    RehearsalFailed,
+    Trial,
+    Verdict,
+    format_text,
+    format_value,
+)
 from harness.testing.rehearsal.runs import NEED_TWO_PROCESSES, Raised, RehearsedRun, call
 from harness.testing.rehearsal.sent import find_sent_jobs
 from harness.testing.rehearsal.stage import Stage
 from harness.testing.rehearsal.steps import FaultKind, PlannedFault, TaskForm
 from harness.testing.rehearsal.watched import End
+from harness.worker.reporting.runs import RunOutcome
 
 #: A run that overtakes another may take this many times as long as an undisturbed one, and at least these seconds.
 _OVERLAP_FACTOR = 3
@@ -232,6 +241,7 @@ class Rehearser:
         if isinstance(run.value, Raised):
             raise run.value.error
         if before == run.value and run.value not in self._script.accept:
+            _reject_failed_sent_job(run)
             unwaited = "".join(
                 f" The rehearsal did not wait for {each.task}: {each.excuse}." for each in run.job.postponed[:1]
             )
@@ -279,9 +289,9 @@ class Rehearser:
     def _build_baseline(self, fault: PlannedFault, expected: Any) -> remedies.Baseline:
         usual = self._expected
         if (sent := self._faults.get_sent(fault)) is not None:
-            return remedies.Baseline(sent.history, usual.sent, self._before, expected, is_sweep=False)
+            return remedies.Baseline(sent.history, usual.sent, self._before, usual.value, expected, is_sweep=False)
         is_sweep = self._is_sweep(usual) or bool(self._script.overlap)
-        return remedies.Baseline(usual.job.history, usual.sent, self._before, expected, is_sweep=is_sweep)
+        return remedies.Baseline(usual.job.history, usual.sent, self._before, usual.value, expected, is_sweep=is_sweep)
 
     def _judge(self, run: RehearsedRun, expected: Any) -> Verdict:
         if not run.has_fired:
@@ -314,6 +324,17 @@ def _check_signature(signature: Any) -> None:
         raise RehearsalError("With task_always_eager, the job would not reach the worker. Turn it off for this test.")
     if has_harness(signature.app) and Runtime.of(signature.app).database.test_connection is not None:
         raise RehearsalError("Jobs() intercepts the job before it reaches the worker. Rehearse outside that block.")
+
+
+def _reject_failed_sent_job(run: RehearsedRun) -> None:
+    """Raise RehearsalError if a job that an undisturbed run has sent has failed."""
+    for history in run.others:
+        ends = history.select(RunEnded)
+        if ends and ends[-1].outcome is RunOutcome.failed:
+            task = history.select(Fetched)[0].task
+            raise RehearsalError(
+                f"Without any fault, {run.job.task} has sent {task}, which failed: {format_text(ends[-1].error)}"
+            )
 
 
 def reject_test_transaction() -> None:

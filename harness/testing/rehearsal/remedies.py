@@ -38,6 +38,15 @@ _OVERLAP = (
     "lock= on the job, or lock the rows as you read them: with_for_update() in SQLAlchemy, select_for_update() in "
     "Django."
 )
+_RACE = (
+    "Other sent jobs ran beside this one, on a second pool process. If they share a row, such as a balance, lock it "
+    "before you read it: with_for_update() in SQLAlchemy, select_for_update() in Django. Otherwise: "
+)
+_SECOND_SENT_NOTHING = (
+    "The second job sent nothing, whereas it does after the first has ended. If each run should send a row that is "
+    "still due, this value is right too: list it in accept=. Otherwise have the row's job record its work, so that "
+    "the row is no longer due."
+)
 _AFTER_COMMIT = (
     "The job was already done, so it did not run again, and {work} was lost. Send that work as a job with "
     "harness.enqueue(), before the commit."
@@ -99,13 +108,15 @@ class Baseline:
         history: Its events.
         sent: The number of IDs that the run has sent for each task.
         before: The observed value before the run.
-        expected: The right value after it.
+        value_of_one_run: The observed value after it.
+        expected: The right value after the fault, which for a second job is that of two runs in a row.
         is_sweep: Whether the job finds its own work, so that two of its runs may overlap.
     """
 
     history: History
     sent: Counter[str]
     before: Any
+    value_of_one_run: Any
     expected: Any
     is_sweep: bool
 
@@ -120,8 +131,16 @@ def suggest(fault: PlannedFault, run: RehearsedRun, usual: Baseline) -> str:
     job = run.struck
     if job.end is End.done and any(event.caught_error for event in job.history.select(CallEnded)[-1:]):
         return _ROW_LEFT if usual.is_sweep or usual.is_in_a_loop(fault.position) else _CAUGHT
+    if run.second is not None and _has_second_sent_nothing(run, usual):
+        return _SECOND_SENT_NOTHING
     remedy = _explain(fault.kind, run, usual)
     return _SWEEP + remedy if remedy and usual.is_sweep else remedy
+
+
+def _has_second_sent_nothing(run: RehearsedRun, usual: Baseline) -> bool:
+    """Return whether two jobs have sent what one does, and have left the value of one."""
+    has_one_value = run.value == usual.value_of_one_run != usual.expected
+    return has_one_value and usual.sent.total() > 1 and run.sent == usual.sent + Counter([run.job.task])
 
 
 def _explain(kind: FaultKind, run: RehearsedRun, usual: Baseline) -> str:
@@ -131,7 +150,9 @@ def _explain(kind: FaultKind, run: RehearsedRun, usual: Baseline) -> str:
         return _OVERLAP if run.second is not None and run.second.history.count(Called) else ""
     if kind in (FaultKind.duplicate_after, FaultKind.duplicate_during):
         if history.count(Called) == 1:
-            return _HOOKS
+            # Of the IDs, one is the job under test and one is the struck job.
+            may_race = kind is FaultKind.duplicate_during and job is not run.job and run.sent.total() > 2
+            return _RACE + _HOOKS if may_race else _HOOKS
         return _NOT_DEDUPLICATED if job.form is TaskForm.tracked else ""
     after = dropwhile(lambda event: not isinstance(event, Fired), history.events)
     if reruns := [*dropwhile(lambda event: not isinstance(event, Called), after)]:

@@ -195,13 +195,17 @@ class RehearsedRun:
         def has_started() -> bool:
             return has_ended() or history.count(Called) > called or history.count(Started) > received
 
+        def has_advanced() -> bool:
+            # Another sent job may have taken the spare process, and wait for a lock of the first run.
+            return has_started() or self._is_any_statement_blocked()
+
         if self.struck.form is not TaskForm.tracked:
             # The inbox drops a job that it already has, so there may be no second message.
-            if stage.wait(lambda: history.count(Fetched) > received, _JOB_OVERLAP) and not stage.wait(has_started):
+            if stage.wait(lambda: history.count(Fetched) > received, _JOB_OVERLAP) and not stage.wait(has_advanced):
                 return False
             stage.wait(lambda: has_ended() or self._is_any_statement_blocked(), _JOB_OVERLAP)
             return True
-        if not stage.wait(has_started):
+        if not stage.wait(has_advanced):
             return False
         stage.wait(lambda: has_ended() or self._is_any_statement_blocked(), seconds)
         return True

@@ -10,7 +10,7 @@ from tests.testing.rehearsal.projects import run_checks
 
 
 def test_sent_jobs_get_faults(tmp_path, database, redis_url):
-    assert "7 passed" in run_checks(tmp_path, database, redis_url, "check_sent.py")
+    assert "11 passed" in run_checks(tmp_path, database, redis_url, "check_sent.py")
 
 
 def test_sent_jobs_get_faults_without_a_broker(tmp_path, database, redis_url):

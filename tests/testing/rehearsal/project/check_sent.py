@@ -5,7 +5,7 @@ import senders
 import shop
 from accounts import create_account, get_balance, list_failures, prepare
 
-from harness.testing import RehearsalFailed
+from harness.testing import RehearsalError, RehearsalFailed
 
 KILLED = "killed after the handler"
 
@@ -61,6 +61,31 @@ def test_each_path_of_a_sent_task_gets_faults(worker):
     rehearsal = fail(worker, prepare(senders.sends_two_kinds), count_calls, only=faults)
     assert [trial.value for trial in rehearsal] == [3, 2]
     assert "idempotency key" in rehearsal[0].remedy
+
+
+def test_sent_jobs_that_wait_for_one_row_survive(worker):
+    fault = "shop.charge: a duplicate during the first run"
+    assert worker.rehearse(prepare(senders.sends_two, "shop.charge"), get_balance, only=fault).expected == 1000
+
+
+def test_sent_jobs_that_race_are_told_to_lock(worker):
+    task = senders.pays_without_a_lock.name
+    fault = f"{task}: a duplicate during the first run"
+    [trial] = fail(worker, prepare(senders.sends_two, task), get_balance, only=fault)
+    assert trial.value == 1000
+    assert "If they share a row" in trial.remedy
+
+
+def test_sweep_whose_row_stays_due_is_told_to_accept(worker):
+    options = {"only": "a second job before the job's commit", "overlap": True}
+    [trial] = fail(worker, prepare(senders.marks), get_balance, **options)
+    assert trial.remedy.startswith("The second job sent nothing")
+    assert worker.rehearse(prepare(senders.marks), get_balance, accept=[500], **options)
+
+
+def test_sent_job_that_fails_without_a_fault_is_named(worker):
+    with pytest.raises(RehearsalError, match=r"has sent senders\.is_refused, which failed: .*account is closed"):
+        worker.rehearse(prepare(senders.sends, "senders.is_refused"), get_balance)
 
 
 def test_untracked_task_is_left_out(worker):

@@ -8,6 +8,8 @@ from sqlalchemy import select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness import Permanent
+
 
 @harness.job
 def sends(account: int, cents: int, task: str) -> None:
@@ -25,6 +27,37 @@ def mails_if_paid(session: Session, account: int, cents: int) -> None:
     if cents:
         credit(session, account, cents)
         cache.incr(f"calls:{account}")
+
+
+@harness.job
+def sends_two(session: Session, account: int, cents: int, task: str) -> None:
+    harness.enqueue_many(session, [shop.app.tasks[task].s(account, cents) for _ in range(2)])
+
+
+@harness.job
+def pays_without_a_lock(session: Session, account: int, cents: int) -> None:
+    if not session.scalar(select(shop.Entry.id).where(shop.Entry.account == account)):
+        session.add(shop.Entry(account=account, cents=cents))
+        credit(session, account, cents)
+
+
+@harness.job
+def is_refused(account: int, cents: int) -> None:
+    raise Permanent("the account is closed")
+
+
+@harness.job
+def marks(session: Session, account: int, cents: int) -> None:
+    unsent = select(shop.Account.id).where(shop.Account.id == account, shop.Account.status == "pending")
+    if session.scalar(unsent.with_for_update(skip_locked=True)):
+        set_status(session, account, "sent")
+        harness.enqueue(session, stays_due, account=account, cents=cents)
+
+
+@harness.job
+def stays_due(session: Session, account: int, cents: int) -> None:
+    set_status(session, account, "pending")
+    credit(session, account, cents)
 
 
 @harness.job
