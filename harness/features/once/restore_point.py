@@ -15,6 +15,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from harness.db.dbapi.drivers import TxStatus, get_status
 from harness.features.once.origins import find_foreign_origin, list_open_sessions
+from harness.transaction.before_commit import is_ours
 from harness.transaction.misuse.probes import has_transaction_id
 from harness.transaction.misuse.routed_writes import list_connections
 from harness.transaction.other_sessions import has_changes
@@ -79,8 +80,8 @@ class StepSavepoint:
 
     def _can_restore(self, session: Session, connection: Connection) -> bool:
         # A listener keeps state for the whole transaction, and cannot be told to drop a part of it.
-        events = session.dispatch
-        if events.after_rollback or events.after_soft_rollback or events.after_transaction_end:
+        events: Any = session.dispatch
+        if not all(map(is_ours, events.after_rollback)) or events.after_soft_rollback or events.after_transaction_end:
             return False
         if self._session is None or _has_other_connection(session, connection):
             return False
