@@ -102,7 +102,7 @@ def test_relay_publishes_a_job_in_the_pass_that_gives_it_a_start_time(harness):
     line = RateLine(harness, 1, debt=0, rate="5/s")
     relay, stop, line.published = line.relay, threading.Event(), []
     relay.dispatcher.prefilter = line.prefilter
-    relay.wake = SimpleNamespace(wait=lambda _: stop.set(), close=lambda: None)
+    relay.wake = SimpleNamespace(channel="rows", wait=lambda _: stop.set() or set(), close=lambda: None)
     relay.run(stop)
     assert [row.job_id for row in line.published] == line.job_ids
 

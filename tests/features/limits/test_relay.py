@@ -94,7 +94,13 @@ def test_waiting_jobs_get_start_times_at_the_rate(harness, line, knows_the_job):
 
 def test_notified_relay_publishes_first_and_postpones_its_periodic_work_by_one_pass(line):
     relay, stop, done, notified = line.relay, threading.Event(), [], [True, False, True, True, True]
-    relay.wake = SimpleNamespace(wait=lambda _: notified.pop(0) if notified else stop.set(), close=lambda: None)
+
+    def wait(_):
+        if not notified:
+            stop.set()
+        return {"rows"} if notified and notified.pop(0) else set()
+
+    relay.wake = SimpleNamespace(channel="rows", wait=wait, close=lambda: None)
     relay.survey.read = Pending
     relay.dispatcher.prefilter.step = lambda **_: done.append("pace+")
     relay.step = lambda: done.append("publish ") or 0
