@@ -103,12 +103,13 @@ def test_cancelled_job_is_not_queued_while_its_errback_waits(console, place):
     assert "Run now" not in client.get("/jobs?id=id-A").text
 
 
-def test_finished_job_outranks_a_copy_that_its_fence_will_stop(console, place):
+def test_copy_that_its_fence_will_stop_is_a_note_on_the_finished_job(console, place):
     place.done("id-A", task="pay")
     with place.database.begin() as session, console.harness.sending(session):
         console.celery.tasks["pay"].apply_async((1,), task_id="id-A")
     found = console.client(*Permission).get("/api/v1/jobs/id-A").json()
-    assert [each["status"] for each in found] == ["completed", "queued"]
+    assert [each["status"] for each in found] == ["completed"]
+    assert "Another message with its ID is waiting." in read_page(console.client(*Permission), "/jobs?id=id-A")
 
 
 @pytest.mark.parametrize(
