@@ -70,7 +70,7 @@ class _DeferredEvent:
         if has_listeners:
             show = partial(self._queues.show, session, is_first=not self._queues.is_waiting)
             self._queues.record(session)
-            calls = [show, *calls, self._queues.finish]
+            calls = [show, *calls, partial(self._queues.finish, session)]
         self._queue.extend(calls)
 
     def _bind(self, listener: Callable[..., object], context: Context) -> Callable[..., object]:
@@ -81,9 +81,9 @@ class _DeferredEvent:
         self._closures.append(snapshot)
         return snapshot
 
-    def note_rollback(self) -> None:
-        """Record that the session has rolled back, and called its listeners for that."""
-        self._queues.note_rollback()
+    def note_rollback(self, session: Session) -> None:
+        """Record that the session may have rolled back, and called its listeners for that."""
+        self._queues.note_rollback(session)
 
     def _load(self) -> None:
         """Fill in expired attributes. The first event includes later ones, whose objects a listener may also hold."""

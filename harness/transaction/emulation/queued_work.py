@@ -10,10 +10,13 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from harness.transaction.before_commit import is_ours
+from harness.transaction.guesses import may_include
 
 _COLLECTIONS = (list, dict, set, deque)
 #: The size of the largest dictionary whose values may be queues of their own.
 _MAX_QUEUES = 100
+#: Stand for a key that `session.info` lacks, and for the value of one that has been removed since its commit.
+_ABSENT, _REMOVED = object(), object()
 
 #: The dictionary that holds a collection, by its ID, and the collection's key there.
 _Slot = tuple[int, Any]
@@ -32,6 +35,51 @@ class _CommittedQueue:
         self.place[self.key] = self.collection if _is_same(self.collection, self.contents) else self.contents
 
 
+class _CommittedValues:
+    """Like `CommittedQueues`, for the entries of `session.info` that are not collections."""
+
+    def __init__(self) -> None:
+        self._latest: dict[Any, Any] = {}
+        #: For each recorded commit, the entries that had changed since the one before.
+        self._commits: deque[dict[Any, Any]] = deque()
+        #: For each key, the last of those that has it.
+        self._changed_by: dict[Any, dict[Any, Any]] = {}
+        #: The entries that were changed after the last commit.
+        self._uncommitted: dict[Any, Any] = {}
+
+    def record(self, session: Session) -> None:
+        values = _list_values(session)
+        changes: dict[Any, Any] = {}
+        self._commits.append(changes)
+        for key, value in self._find_changes(values).items():
+            if not may_include(
+                value, self._latest.get(key)
+            ):  # a running total is shown once, or its parts would repeat
+                self._changed_by[key] = changes
+            self._changed_by[key][key] = value
+        self._latest = values
+
+    def note_rollback(self, session: Session) -> None:
+        self._latest |= dict.fromkeys(self._latest.keys() - session.info.keys(), _REMOVED)
+
+    def show(self, session: Session, *, is_first: bool) -> None:
+        if is_first:
+            values = _list_values(session)
+            self._uncommitted = self._find_changes(values)
+            self._latest, self._changed_by = {}, {}
+            _assign(session, dict.fromkeys(values, _ABSENT))
+        _assign(session, self._commits.popleft())
+
+    def finish(self, session: Session) -> None:
+        if not self._commits:
+            _assign(session, self._uncommitted)
+            self._uncommitted = {}
+
+    def _find_changes(self, values: dict[Any, Any]) -> dict[Any, Any]:
+        entries = dict.fromkeys(self._latest, _ABSENT) | values
+        return {key: value for key, value in entries.items() if value is not self._latest.get(key, _ABSENT)}
+
+
 class CommittedQueues:
     """Shows one session's `after_commit` listeners the items that were committed, each once.
 
@@ -44,6 +92,7 @@ class CommittedQueues:
         self._commits: deque[list[_CommittedQueue]] = deque()
         #: The collections that were filled after the commit whose listeners are running.
         self._hidden: dict[_Slot, tuple[dict[Any, Any], Any]] = {}
+        self._values = _CommittedValues()
 
     def record(self, session: Session) -> None:
         """Record what the session's collections hold now."""
@@ -56,13 +105,16 @@ class CommittedQueues:
                 new.append(_CommittedQueue(place, key, value, _copy(value)))
                 self._latest[id(place), key] = new[-1]
         self._commits.append(new)
+        self._values.record(session)
 
-    def note_rollback(self) -> None:
+    def note_rollback(self, session: Session) -> None:
         """Start afresh with the collections that a rollback's listeners have emptied."""
         self._latest = {slot: each for slot, each in self._latest.items() if _has_grown(each.collection, each.contents)}
+        self._values.note_rollback(session)
 
     def show(self, session: Session, *, is_first: bool) -> None:
         """Give the session the collections of the oldest recorded commit."""
+        self._values.show(session, is_first=is_first)
         if is_first:
             self._latest.clear()
             for place, key, value in list(_list_collections(session)):
@@ -72,11 +124,12 @@ class CommittedQueues:
             self._hidden.pop((id(committed.place), committed.key), None)
             committed.put_back()
 
-    def finish(self) -> None:
+    def finish(self, session: Session) -> None:
         """Return the collections that no commit has covered, if the last listener has run."""
         while self._hidden and not self._commits:
             (_, key), (place, value) = self._hidden.popitem()
             place.setdefault(key, value)
+        self._values.finish(session)
 
     @property
     def is_waiting(self) -> bool:
@@ -106,6 +159,19 @@ def _list_collections(session: Session) -> Iterator[tuple[dict[Any, Any], Any, A
         for key, value in place.items():
             if isinstance(value, _COLLECTIONS) and key not in skipped and value is not session.info:
                 yield place, key, value
+
+
+def _list_values(session: Session) -> dict[Any, Any]:
+    """Return the entries of `session.info` that are not collections. The harness's own have a callable as their key."""
+    return {key: value for key, value in session.info.items() if not (isinstance(value, _COLLECTIONS) or callable(key))}
+
+
+def _assign(session: Session, values: dict[Any, Any]) -> None:
+    for key, value in values.items():
+        if value is not _ABSENT:
+            session.info[key] = value
+        elif not isinstance(session.info.get(key), _COLLECTIONS):
+            session.info.pop(key, None)
 
 
 @cache

@@ -109,6 +109,8 @@ class SessionsObserver(JobObserver):
 
     def note_session(self, session: Session, *, is_new: bool = False) -> None:
         if session in self.sessions:
+            if is_new:  # a `begin()` block rolls back without calling the session
+                _note_rollback(session)
             return
         if not (session in self.given or self._uses_engine(session) or self._is_scoped(session)):
             super().note_session(session, is_new=is_new)
@@ -167,8 +169,7 @@ class SessionsObserver(JobObserver):
         getattr(type(session), method)(session)
         if method == "commit":
             return
-        events: Any = session.dispatch
-        events.after_commit.note_rollback()
+        _note_rollback(session)
         self._note_ending(session)
         if method in _CLOSINGS and not self.state.privileged:
             self.restore_returned()
@@ -335,6 +336,11 @@ class SessionsObserver(JobObserver):
         self.state.savepoints.resolve_provisional()  # or closing the session would release them
         self.state.savepoints.run()
         super()._keep_locks()
+
+
+def _note_rollback(session: Session) -> None:
+    events: Any = session.dispatch
+    events.after_commit.note_rollback(session)
 
 
 def check_rollback(session: Session) -> None:

@@ -24,7 +24,7 @@ lazy from harness.transaction.guesses.closures import Compared, Recorded, Snapsh
 lazy from harness.transaction.guesses.ownership import get_package, is_application
 lazy from harness.transaction.guesses.soft_limit import SoftLimit, run_handler
 lazy from harness.transaction.guesses.tasks import AWAIT_RULE, CANCELLED, IS_OUTSIDE, JobTasks, note_transaction_use
-lazy from harness.transaction.guesses.thread_locals import LostThreadLocal
+lazy from harness.transaction.guesses.thread_locals import LostThreadLocal, may_include
 
 __all__ = [
     "AWAIT_RULE",
@@ -38,6 +38,7 @@ __all__ = [
     "SoftLimit",
     "get_package",
     "is_application",
+    "may_include",
     "note_transaction_use",
     "run_handler",
 ]

@@ -1,8 +1,11 @@
 """Restore the application's thread-locals for an after-commit callback, whose helper may replace them."""
 
+import logging
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import lru_cache
+from numbers import Number
 from operator import eq
 from typing import Any
 
@@ -33,8 +36,9 @@ class ReplacedLocals:
             for change, given in zip(changes, shown, strict=True):
                 if (left := read(change.place, change.key)) is given.old:
                     continue
-                earlier, _ = self._replaced.get((id(change.place), change.key), (MISSING, None))
-                if _may_include(change.new, change.old) or _may_include(change.old, earlier):
+                if isinstance(left, Number) and left == given.old:
+                    write(change.place, change.key, change.new)
+                elif self._loses_additions(change, left):
                     lost = change.key
                 else:  # in a plain task, the handler's next assignment would have replaced it again
                     self._replaced[id(change.place), change.key] = change.old, left
@@ -45,18 +49,37 @@ class ReplacedLocals:
                 "The job's later changes to that attribute are lost. Pass the value to the callback as an argument"
             )
 
+    def _loses_additions(self, change: Reassignment, left: object) -> bool:
+        """Return whether a plain task's handler may have added to the value that a callback has `left`."""
+        earlier, _ = self._replaced.get((id(change.place), change.key), (MISSING, None))
+        if not (may_include(change.new, change.old) or may_include(change.old, earlier)):
+            return False
+        if left is None and isinstance(change.old, int | str):  # an ID is cleared so, and `+=` would fail on it
+            _warn_of_cleared(change.key)
+            return False
+        return True
+
     def _find_value(self, change: Reassignment) -> object:
         """Return the value at the callback's commit, or the successor of a buffer that has been drained."""
         given, left = self._replaced.get((id(change.place), change.key), (MISSING, None))
         return left if given is change.old and isinstance(given, _BUFFERS) else change.old
 
 
-def _may_include(later: Any, earlier: Any) -> bool:
+@lru_cache
+def _warn_of_cleared(name: str) -> None:
+    logging.getLogger("harness").warning(
+        "An after-commit callback set the thread-local attribute %r to None, which the job has changed since. If it "
+        "is a count, later callbacks see the earlier amounts again. Pass the value to the callback as an argument.",
+        name,
+    )
+
+
+def may_include(later: Any, earlier: Any) -> bool:
     """Return whether `later` may be the result of adding to `earlier`, rather than an unrelated value."""
     if later is earlier or isinstance(earlier, bool):
         return False
     if not isinstance(earlier, (str, bytes, tuple, frozenset, *_BUFFERS)):
-        return hasattr(type(earlier), "__add__")  # a sum does not show its parts
+        return hasattr(type(earlier), "__add__") and hasattr(type(later), "__add__")  # a sum does not show its parts
     if type(later) is not type(earlier) or not 0 < len(earlier) <= len(later):
         return False
     if isinstance(earlier, str | bytes):

@@ -114,6 +114,52 @@ def test_listener_gets_what_a_plain_task_would(shared_shop, kind, on_rollback, o
     assert results[0] == results[1]
 
 
+@pytest.mark.parametrize(
+    ("queue", "shipped"),
+    [
+        (lambda info, number: info.update(work=f"order {number}"), ["order 0", "order 2"]),
+        (lambda info, number: info.setdefault("work", []).append("refresh"), [["refresh"], ["refresh"]]),
+        (lambda info, number: info.update(work=info.get("work", 0) + 1), [1, 1]),
+    ],
+    ids=["value", "same item", "count"],
+)
+def test_listener_gets_the_work_of_each_committed_block(shared_shop, queue, shipped):
+    shop = shared_shop
+
+    def forget(session):
+        work = session.info.get("work")
+        work.clear() if isinstance(work, list) else session.info.pop("work")
+
+    def body(shop):
+        with shop.Session() as session:
+            event.listen(session, "after_commit", lambda _: shop.seen.append(session.info.pop("work")))
+            event.listen(session, "after_rollback", forget)
+            for number in range(4):
+                with suppress(KeyError), session.begin():
+                    queue(session.info, number)
+                    if number % 2:
+                        raise KeyError
+
+    for run in body, lambda shop: shop.apply(body):
+        shop.seen.clear()
+        run(shop)
+        assert shop.seen == shipped
+
+
+def test_running_total_is_shown_once_without_the_part_that_was_rolled_back(shared_shop):
+    def body(shop):
+        with shop.Session() as session:
+            event.listen(session, "after_commit", lambda _: shop.seen.append(session.info.pop("total", 0)))
+            for amount, end in (1, session.commit), (10, session.commit), (100, session.rollback):
+                session.connection()
+                session.info["total"] = session.info.get("total", 0) + amount
+                end()
+
+    shared_shop.seen.clear()
+    shared_shop.apply(body)
+    assert sum(shared_shop.seen) == 11
+
+
 @pytest.fixture(scope="module")
 def shared_shop(url):
     shop = Shop(url)

@@ -235,6 +235,10 @@ class Meter:
         say(current.user)
         current.user = None
 
+    def sign_on(self, user):
+        current.user = int(user)
+        say(current.user)
+
 
 meter = Meter()
 
@@ -251,6 +255,26 @@ def resets_a_counter_in_a_helper(job):
 def clears_the_user_in_a_helper(job):
     for current.user in "ann", "bob", "cy":
         on_commit(lambda: meter.sign_off())
+
+
+@program
+def clears_a_numeric_id_in_a_helper(job):
+    for current.user in 1, 2, 3:
+        on_commit(lambda: meter.sign_off())
+
+
+@program
+def clears_a_numeric_id_in_a_helper_and_at_the_end(job):
+    current.user = 7
+    on_commit(lambda: meter.sign_off())
+    current.user = None
+
+
+@program
+def sets_the_same_numeric_id_in_a_helper(job):
+    for current.user in 50_001, 50_002:
+        user = str(current.user)
+        on_commit(lambda user=user: meter.sign_on(user))
 
 
 # Log handlers
