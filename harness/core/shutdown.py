@@ -3,9 +3,12 @@
 import math
 import mmap
 import time
+from collections.abc import Callable
 
 #: Seconds for which a wait for a server goes on during a shutdown, so that a short interruption repeats no work.
 GRACE = 2.0
+#: The same for a wait to record work that cannot be rolled back. It leaves time to exit within ten seconds.
+LONG_GRACE = 6.0
 _POLL = 0.25
 
 
@@ -34,16 +37,17 @@ SHUTDOWN = Shutdown()
 
 
 class Patience:
-    """The pauses of one wait for a server. It runs out `GRACE` seconds after it has noticed a shutdown."""
+    """The pauses of one wait for a server. It runs out `get_grace()` seconds after it has noticed a shutdown."""
 
-    def __init__(self) -> None:
+    def __init__(self, get_grace: Callable[[], float] = lambda: GRACE) -> None:
+        self._get_grace = get_grace
         self._deadline = math.inf
 
     @property
     def has_run_out(self) -> bool:
         now = time.monotonic()
         if SHUTDOWN.has_begun:
-            self._deadline = min(self._deadline, now + GRACE)
+            self._deadline = min(self._deadline, now + self._get_grace())
         return now >= self._deadline
 
     def sleep(self, seconds: float) -> None:

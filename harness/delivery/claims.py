@@ -36,6 +36,11 @@ class ClaimedAttempt(Attempt):
     #: Whether this run may have completed the job without a confirmation.
     _may_be_done = False
 
+    @property
+    def is_called(self) -> bool:
+        """Whether the handler has been called."""
+        return self._called
+
     def claim(self) -> Result | None:
         """Commit the claim, or return why the job cannot start."""
         refused = None

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import cache
 
 from harness.arguments.message import job_key
+from harness.core.shutdown import LONG_GRACE
 from harness.db.database import Database
 from harness.db.dbapi.direct import DirectSql
 from harness.db.pooling.shared_connection import SharedConnection
@@ -68,7 +69,7 @@ class CallbackClaim:
         if not self._is_written:
             return
         try:
-            hold_during_outage(self._delete, lambda: self._context.timeouts.run_lease)
+            hold_during_outage(self._delete, lambda: self._context.timeouts.run_lease, lambda: LONG_GRACE)
         except Exception as error:
             if classify(error).kind is Kind.timed_out:
                 raise

@@ -198,6 +198,13 @@ def gated_external(job: Job):
 
 
 @job()
+def waits_for_file(job: Job, path: str):
+    write(job.id, "start")
+    while not os.path.exists(path):
+        time.sleep(0.05)
+
+
+@job()
 def spins(job: Job, seconds: float):
     """Keep the interpreter busy without yielding to other greenlets."""
     write(job.id, "start")

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -91,6 +92,20 @@ def test_run_outlasts_a_database_outage_longer_than_its_lease(redis_url, own_pos
         site.add_note(job_id)
         assert site.notes(site.wait(job_id)) == ["start", "go", "end"]
         site.wait(waiter)
+
+
+def test_shutdown_waits_out_a_failover_to_record_a_finished_run(redis_url, own_postgres, own_database, tmp_path):
+    gate = tmp_path / "gate"
+    with open_site(redis_url, own_database, tmp_path / "log", concurrency=1) as site:
+        site.wait_for_note(site.send("waits_for_file", path=str(gate)), "start")
+        own_postgres.kill()
+        site.terminate()
+        site.wait_for_log("Warm shutdown")
+        released = time.monotonic()
+        gate.touch()
+        site.wait_for_log("PostgreSQL is unavailable at shutdown")
+        assert time.monotonic() - released >= 6
+        assert site.process.wait(60) == 0
 
 
 @pytest.mark.slow
