@@ -9,8 +9,6 @@ from contextlib import asynccontextmanager, closing, contextmanager
 
 import pytest
 from celery import group
-from flask import Flask
-from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, event, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -140,6 +138,9 @@ def test_job_sees_the_writes_of_a_plain_task(site, order_id):
 
 
 def test_job_sees_the_writes_of_a_flask_request_but_ignores_a_session_that_an_earlier_one_leaked(site, order_id):
+    from flask import Flask  # which the short suite does not install
+    from flask_sqlalchemy import SQLAlchemy
+
     web = Flask(__name__)
     web.config["SQLALCHEMY_DATABASE_URI"] = with_driver(site.database, "psycopg2")
     db = SQLAlchemy(web)
