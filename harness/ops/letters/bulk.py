@@ -130,7 +130,8 @@ def _allowed(operation: Leased, counts: ReplayCounts) -> float:
     A job takes minutes to use up its attempts, so none is sent while enough are retrying to reach the limit.
 
     Only as many are sent as may still fail, plus one for each that has not: the number in flight doubles for as long as
-    they succeed. A job that has asked to wait is not in flight, because it may need one that comes after it.
+    they succeed. A job that has asked to wait, or whose ordering key is blocked, is not in flight, because it may need
+    one that comes after it.
     """
     if operation.stop_after is not None and counts.failed + counts.retrying >= operation.stop_after:
         return 0

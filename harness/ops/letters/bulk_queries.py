@@ -135,7 +135,10 @@ class BulkAct:
 
 
 class ReplayCounts(NamedTuple):
-    """The outcomes of an operation's replays so far. `deferred` counts those of `pending` that have asked to wait."""
+    """The outcomes of an operation's replays so far.
+
+    `pending` is counted only while a failure limit applies. `deferred` counts those that may wait for a later replay.
+    """
 
     pending: int
     failed: int
@@ -174,6 +177,7 @@ class BulkQueries:
         self.letters = tables.dead_letters.fullname
         self.fences = tables.processed_jobs.fullname
         self.inbox = tables.inbox.fullname
+        self._places = tables.order_places.fullname
 
     def create(
         self, session: Session, service: str, actor: str, wanted: BulkRequest, letters: Sequence[tuple[int, int]]
@@ -382,6 +386,7 @@ class BulkQueries:
         # The console records them too, and two such updates could deadlock.
         session.execute(text(f"SELECT pg_advisory_xact_lock(hashtextextended('{self.rows}', :id))"), values)
         session.execute(text(record), values)
+        # `sent` leaves out the dead letters that were pruned or erased, which will never have an outcome.
         count = f"""
             WITH sent AS MATERIALIZED (
                 SELECT consumer, job_id FROM {self.letters} WHERE id = ANY(ARRAY(
@@ -389,17 +394,30 @@ class BulkQueries:
                     WHERE a.id = :id AND result = 'replayed' AND a.state = 'running' AND a.stop_after IS NOT NULL
                 ))
             )
-            SELECT count(*) FILTER (WHERE result = 'replayed'), count(*) FILTER (WHERE result = 'failed_again'),
+            SELECT (SELECT count(*) FROM sent), count(*) FILTER (WHERE result = 'failed_again'),
                 count(*) FILTER (WHERE result IN ('succeeded', 'unconfirmed')), (
                     SELECT count(*) FILTER (WHERE (consumer, job_id) IN (
-                        SELECT consumer, job_id FROM {self.inbox}
+                        SELECT consumer, job_id FROM {self.inbox} job
                         WHERE consumer = ANY(ARRAY(SELECT DISTINCT consumer FROM sent))
-                            AND job_id = ANY(ARRAY(SELECT job_id FROM sent))
-                            AND {LAST_FAILURE} ->> 'kind' IN {_REQUESTS_TO_WAIT}
+                            AND job_id = ANY(ARRAY(SELECT job_id FROM sent)) AND ({self._is_deferred("job")})
                     )) FROM sent
                 ), (SELECT {self._count_retrying()} FROM {self.acts} act WHERE id = :id)
             FROM {self.rows} WHERE act_id = :id"""
         return ReplayCounts(*session.execute(text(count), values).one())
+
+    def _is_deferred(self, row: str) -> str:
+        """Return the condition that an inbox row has asked to wait, or is behind one or a blocking dead letter."""
+        has_asked = f"{LAST_FAILURE} ->> 'kind' IN {_REQUESTS_TO_WAIT}"
+        same_key = f"service = {row}.service AND ordering_key = {row}.ordering_key AND sequence < {row}.sequence"
+        is_pending = f"SELECT status = 'pending_review' FROM {self.letters} WHERE id = place.letter_id"
+        return f"""{has_asked} OR {row}.sequence IS NOT NULL AND (
+            (SELECT {has_asked} FROM {self.inbox} WHERE {same_key} ORDER BY sequence LIMIT 1)
+            OR (SELECT true FROM {self._places} place WHERE {same_key} AND blocks AND ({is_pending}) LIMIT 1)
+        )"""
+
+    def can_record(self, session: Session) -> bool:
+        """Return whether this role may call `record_outcomes`."""
+        return capabilities.has(session, self.rows, "UPDATE")
 
     def close(self, session: Session, act_id: int) -> None:
         """Mark an operation done once all its dead letters are processed, and settled once all outcomes are known."""

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from harness.ops.access.scope import Scope
 from harness.ops.letters.bulk_operations import BulkOperations
 from harness.ops.letters.bulk_queries import BulkAct, BulkQueries
 from harness.ops.letters.cause_queries import Cause
@@ -29,7 +30,7 @@ def read_standing(reader: CauseReader, limit: int) -> Standing:
         bulk = BulkOperations(fresh)
         operations = bulk.find(limit=MAX_OPERATIONS)
         # The watch process records outcomes and counts causes at different times.
-        if (unsettled := [each.id for each in operations if each.settled_at is None]) and not fresh.is_read_only():
+        if (unsettled := [each.id for each in operations if each.settled_at is None]) and _can_write(fresh):
             for act_id in unsettled:
                 with fresh.begin() as session:
                     fresh.store.get(BulkQueries).record_outcomes(session, fresh.service, act_id)
@@ -39,3 +40,10 @@ def read_standing(reader: CauseReader, limit: int) -> Standing:
         return Standing(causes.find(muted=False, limit=limit), causes.names()[2], operations)
 
     return scope.cached(read, "standing", limit, None if scope.sees_everything else scope.identity.name)
+
+
+def _can_write(scope: Scope) -> bool:
+    """A viewer's role may have the right to write the audit log, and nothing else."""
+    with scope.begin() as session:
+        can_record = scope.store.get(BulkQueries).can_record(session)
+    return can_record and not scope.is_read_only()

@@ -4,9 +4,11 @@ import html
 import re
 from contextlib import closing
 from dataclasses import replace
+from uuid import uuid4
 
 import pytest
 from celery.schedules import crontab
+from sqlalchemy import event
 from starlette.applications import Starlette
 from starlette.routing import Mount
 from starlette.testclient import TestClient
@@ -20,6 +22,7 @@ from harness.schema.relay_error import PAUSED
 from harness.schema.tables import outbox_service
 from harness.store.dead_letter_search import Filter
 from harness.store.inbox import outside_consumer
+from harness.store.ordering import Position
 from harness.store.pauses import What
 from tests.ops.console.scenes import API, read_page
 from tests.rigs.dead_letters import SERVICE, arrival, message
@@ -129,6 +132,51 @@ def test_replay_doubles_its_jobs_in_flight_while_they_succeed(admin, place):
     for expected in (1, 2, 4, 8):
         assert drive(place) == expected
         end_replays(place, succeed=True)
+
+
+@pytest.mark.parametrize(("blocks", "sent"), [(True, [1, 1, 1, 0]), (False, [1, 0, 0, 0])])
+def test_replay_reaches_the_dead_letter_that_blocks_its_first_jobs(admin, place, blocks, sent):
+    for sequence in (2, 3, 1):
+        letter = place.dead(f"j{sequence}", ordering_key="k", sequence=sequence)
+        with place.database.begin() as session:
+            position = Position(SERVICE, "k", sequence)
+            place.store.order.keep_position(session, letter, position, blocks=blocks and sequence == 1)
+    fail(place, 1, "other")
+    admin.bulk.start(BulkRequest("replay", stop_after=1), Filter(), expect=4)
+    assert [drive(place) for _ in sent] == sent
+
+
+def test_replay_reaches_the_job_for_which_an_ordering_key_waits(admin, place):
+    for sequence in (1, 2, 3):
+        place.dead(f"j{sequence}", ordering_key="k", sequence=sequence)
+    fail(place, 2, "other")
+    admin.bulk.start(BulkRequest("replay", stop_after=1), Filter(), expect=5)
+    assert drive(place) == 1
+    place.run("""UPDATE core.inbox SET failures = '[{"kind": "not_ready"}]'""")
+    assert [drive(place) for _ in range(4)] == [1, 1, 1, 0]
+
+
+def test_replay_goes_on_after_its_jobs_in_flight_were_erased(admin, place):
+    fail(place, 1, "a", tenant="acme")
+    fail(place, 2, "g", tenant="globex")
+    admin.bulk.start(BulkRequest("replay", stop_after=1), Filter(), expect=3)
+    assert drive(place) == 1
+    admin.erasure.erase("left", tenant="acme", unfinished=True)
+    assert [drive(place), drive(place)] == [1, 0]
+
+
+def test_overview_needs_no_right_to_record_a_replays_outcomes(console, client, admin, place):
+    fail(place, 1)
+    admin.bulk.start(BulkRequest("replay"), Filter(), expect=1)
+    role = f"viewer_{uuid4().hex}"
+    place.run(f"CREATE ROLE {role} IN ROLE pg_read_all_data; GRANT INSERT ON core.audit_log TO {role}")
+    database = console.app.state.access.database
+    database.dispose()
+    event.listen(database.engine, "do_connect", lambda *given: given[-1].update(options=f"-c role={role}"))
+    try:
+        assert "Replaying 1" in read_page(client, "/")
+    finally:
+        place.run(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
 def test_stale_replay_says_that_the_job_has_failed_again(client, admin, place):
