@@ -77,6 +77,8 @@ class Scope:
         self.clearance = Clearance(harness)
         #: If set, the reads that need no further audit entry. Each audited read is added.
         self.audited: set[Hashable] | None = None
+        #: The transaction that `begin` provides, within `snapshot`.
+        self._shared: Session | None = None
         self._limit_to(Permission.view)
 
     def _limit_to(self, *permissions: Permission) -> None:
@@ -126,11 +128,24 @@ class Scope:
         return scope
 
     @contextmanager
-    def begin(self) -> Iterator[Session]:
+    def snapshot(self) -> Iterator[Self]:
+        """Provide an uncached copy whose transactions are all one, and so see the same moment.
+
+        Raises DatabaseUnavailable if it changes a row that another transaction has changed since.
+        """
+        scope = self.uncached()
+        with self.begin(is_snapshot=True) as scope._shared:
+            yield scope
+
+    @contextmanager
+    def begin(self, *, is_snapshot: bool = False) -> Iterator[Session]:
         """Open a transaction with the statement timeout. Raises QueryTimeout or AuditUnavailable."""
+        if self._shared is not None:
+            yield self._shared
+            return
         until = time.monotonic() + (0.0 if self.sees_all_levels else NOT_FOUND_AFTER)
         try:
-            with requiring_audit(), enter_reconnecting(self._begin) as session:
+            with requiring_audit(), enter_reconnecting(lambda: self._begin(is_snapshot)) as session:
                 yield session
         except NotFound:
             time.sleep(max(0.0, until - time.monotonic()))
@@ -141,8 +156,10 @@ class Scope:
             raise self._timed_out() from error
 
     @contextmanager
-    def _begin(self) -> Iterator[Session]:
+    def _begin(self, is_snapshot: bool) -> Iterator[Session]:
         with self.database.begin("console") as session:
+            if is_snapshot:
+                session.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
             DirectSql.of(session).first_row(_CONFIGURE, {"timeout": f"{self.timeout:d}s"})  # travels with BEGIN
             yield session
 

@@ -16,7 +16,7 @@ from starlette.testclient import TestClient
 from harness.core.errors import Refused
 from harness.ops.access.identity import Permission
 from harness.ops.letters import bulk
-from harness.ops.letters.bulk_queries import BulkRequest
+from harness.ops.letters.bulk_queries import BulkQueries, BulkRequest
 from harness.ops.letters.causes import count_causes
 from harness.schema.relay_error import PAUSED
 from harness.schema.tables import outbox_service
@@ -266,6 +266,21 @@ def test_overview_counts_what_a_stopped_replay_has_left_at_one_moment(client, ad
     page = read_page(client, "/")
     for figure in ("Dead letters 1 ", "Replayed 3: 3 succeeded.", "3 handled since, 1 left", "1 dead letter "):
         assert figure in page
+
+
+def test_overview_agrees_with_itself_although_jobs_end_while_it_is_read(client, admin, place, monkeypatch):
+    def record_then_succeed(*given):
+        counts = record(*given)
+        end_replays(place, succeed=True)
+        return counts
+
+    fail(place, 3)
+    admin.bulk.start(BulkRequest("replay"), Filter(), expect=3)
+    drive(place)
+    record = BulkQueries.record_outcomes
+    monkeypatch.setattr(BulkQueries, "record_outcomes", record_then_succeed)
+    page = read_page(client, "/")
+    assert ("Dead letters 3 " in page, "0 succeeded, 3 to go" in page) == (True, True)
 
 
 def test_schedule_shows_a_paused_entry_of_redbeat_as_paused(console, client, admin, redis_url):
