@@ -21,7 +21,7 @@ def test_each_form_is_rehearsed(tmp_path, database, redis_url, driver, broker):
 
 
 def test_tracked_task_is_rehearsed_on_rabbitmq(tmp_path, database, redis_url, rabbitmq_url):
-    selection = ("check_forms.py", "check_sent.py", "-k", "tracked_with_once or sent_jobs or duplicates_of_a_sent")
+    selection = ("check_forms.py", "check_sent.py", "-k", "tracked_with_once or are_waited_for or duplicates_of_a_sent")
     assert "3 passed" in run_checks(tmp_path, database, redis_url, *selection, broker=rabbitmq_url)
 
 
