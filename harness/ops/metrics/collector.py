@@ -31,6 +31,7 @@ from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.failures.failure import Reason
 from harness.ops.alerts.alert import NO_BROKER, STALL_KINDS
+from harness.ops.alerts.evictions import EVICTED
 from harness.ops.alerts.expected import ignores_expected
 from harness.ops.alerts.queries import AlertPasses, Alerts
 from harness.ops.alerts.unserved import UNSERVED
@@ -209,6 +210,7 @@ KINDS = (
     "audit",
     "alerting",
     NO_BROKER,
+    EVICTED,
     *STALL_KINDS,
 )
 

@@ -149,7 +149,7 @@ TABLE = {
     "new-task": Row("unknown_task", send("job.added"), "Deploy the code that has the task, then replay"),
     "misrouted": Row("unknown_task", send("job.added", queue="old"), "with --to-queue", replay("--to-queue", "new")),
     "early": Row("not_ready", send("job", "early"), "Replay once the precondition is met"),
-    "not-charged": Row("outcome_unknown", send("job.external", "unanswered"), "replay it with the same key"),
+    "not-charged": Row("outcome_unknown", send("job.external", "unanswered"), "no longer in flight, replay it"),
     "charged": Row("outcome_unknown", send("job.external", "unanswered"), "Discard it if the call succeeded", discard),
     "late": Row("too_old", send("job", headers=LONG_AGO), "replay it if not"),
     "reused": Row("conflict", reuse_id, "In that case, discard it", discard),

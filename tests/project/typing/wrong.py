@@ -69,6 +69,7 @@ harness.job(can_replay=True)  # error
 harness.job(max_replays=1.5)  # error
 harness.job(max_age="7d")  # error
 harness.job(on_expired="ignore")  # error
+harness.job(on_conflict="ignore")  # error
 harness.job(on_dead="stop")  # error
 harness.job(max_in_flight="2")  # error
 harness.job(lock=True)  # error

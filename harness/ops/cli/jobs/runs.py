@@ -11,7 +11,6 @@ import click
 from harness.core.durations import format_seconds
 from harness.core.errors import ConfigError
 from harness.core.quoting import dump_json
-from harness.ops.access.masking import import_task_modules
 from harness.ops.cli.options import AGE, TIME, Parsed, actor_option, choice, json_option
 from harness.ops.cli.output import format_time, pluralize, write_entries, write_json, write_line
 from harness.ops.cli.terminal import EXIT_CODES, NO_MATCH, OK, current_admin, exit_with, may_read_payloads
@@ -19,6 +18,7 @@ from harness.ops.request import read_pair
 from harness.worker.reporting.runs import RunOutcome
 lazy from harness.features.history.search import Term
 lazy from harness.features.history.values import RunFilter, has_placeholder
+lazy from harness.ops.access.masking import import_task_modules
 lazy from harness.ops.jobs.runs import (
     HISTORY_OFF,
     NO_RECORD,
