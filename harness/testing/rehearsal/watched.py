@@ -21,7 +21,13 @@ from harness.testing.rehearsal.steps import FaultKind, FaultPlan
 from harness.worker.reporting.runs import RunOutcome
 
 _ACTOR = "rehearsal"
-_KILLS_AFTER_A_COMMIT = (FaultKind.kill_after_commit, FaultKind.kill_after_handler)
+#: A handler that has called `job.commit()` holds a claim, so any kill may follow a commit.
+_KILLS = (
+    FaultKind.kill_in_handler,
+    FaultKind.kill_before_commit,
+    FaultKind.kill_after_commit,
+    FaultKind.kill_after_handler,
+)
 
 
 class End(Enum):
@@ -70,7 +76,7 @@ class RehearsedJob:
     def has_ended(self) -> bool:
         if self._is_with_the_worker():
             return False
-        if self._kind in _KILLS_AFTER_A_COMMIT:
+        if self._kind in _KILLS:
             self._stage.expire_callback_claims(self._key)
         unfinished = [each for each in self._stage.list_unfinished() if each.id == self._key]
         consumed = self._stage.backlog.worker.queues
