@@ -114,7 +114,11 @@ def watch_transactions() -> None:
 
 
 def _call_after(cls: type, name: str, note: Callable[..., None]) -> None:
-    method = getattr(cls, name)
+    if (method := getattr(cls, name, None)) is None:  # a worker's checks come later, and a sender has none
+        raise RuntimeError(
+            f"{cls.__module__} no longer uses {name}, which the harness needs to make a job wait for its sender. "
+            "Install a version of SQLAlchemy that this release of the harness supports, or upgrade the harness."
+        )
 
     @wraps(method)
     def call_and_note(self: Any, *args: Any, **kwargs: Any) -> None:
