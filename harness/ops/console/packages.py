@@ -2,7 +2,7 @@
 
 from importlib.metadata import PackageNotFoundError, version
 
-from packaging.requirements import Requirement
+lazy from packaging.requirements import Requirement
 
 REQUIREMENTS = (
     "fastapi>=0.171",
