@@ -5,7 +5,7 @@ import mmap
 import time
 from collections.abc import Callable
 
-#: Seconds for which a wait for a server goes on during a shutdown, so that a short interruption repeats no work.
+#: Seconds for which a wait for a server continues during a shutdown, so that a short interruption repeats no work.
 GRACE = 2.0
 #: The same for a wait to record work that cannot be rolled back. It leaves time to exit within ten seconds.
 LONG_GRACE = 6.0

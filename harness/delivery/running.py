@@ -1,4 +1,4 @@
-"""What a running delivery has learnt in each of its stages, in their order.
+"""The state of a running delivery, with one class for each stage, in order.
 
 Every delivery creates these values. Their defaults are class attributes, because an `__init__` would cost a call each.
 """
@@ -36,7 +36,7 @@ class HandlerRun:
 
 
 class Decision:
-    """The executor's way to a committed outcome."""
+    """The executor's progress towards a committed outcome."""
 
     is_begun: bool = False
     #: The job's result in a shared transaction. With one, the handler is not called again.
@@ -50,7 +50,7 @@ class Decision:
 
 
 class Aftermath:
-    """What is done once, after the commit."""
+    """The steps that run once, after the commit."""
 
     has_sent_callbacks: bool = False
     #: Whether the failure or retry hooks have run.

@@ -1,4 +1,4 @@
-"""Wake the jobs whose sender's transaction has ended. PostgreSQL announces no such thing, so this polls."""
+"""Wake the jobs whose sender's transaction has ended. PostgreSQL sends no notification, so this polls."""
 
 import math
 import time
@@ -8,7 +8,7 @@ from harness.store.senders import WAKE_BATCH, SenderWaits
 from harness.store.store import Store
 from harness.transaction.notify import NOTIFY_INTERVAL, hint_now
 
-#: The most of its time that a relay spends on this while many jobs wait.
+#: The largest fraction of its time that a relay spends polling while many jobs wait.
 SHARE = 0.2
 
 

@@ -1,4 +1,4 @@
-"""What a retry or a resend of a job receives, and which errors end it, from `delay()` to the dead letter."""
+"""Test the arguments of a retried or resent job, and the errors that end it, from `delay()` to the dead letter."""
 
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4

@@ -18,7 +18,7 @@ class Question(NamedTuple):
 
     table: Table | str
     sql: str
-    #: What the role needs. In place of a table, a question may name a function that it depends on.
+    #: The privilege that the role needs. In place of a table, a question may name a function that it depends on.
     privilege: str = "SELECT"
 
     @classmethod

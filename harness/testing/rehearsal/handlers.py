@@ -78,7 +78,7 @@ class Handlers:
     # Jobs
 
     def _decide(self, decide: Callable[..., Any], failure: Failure, /, *args: Any) -> Any:
-        """Skip the backoff after an injected fault, which no time has to heal."""
+        """Skip the backoff after an injected fault, which needs no time to clear."""
         decision = decide(failure, *args)
         is_injected = failure.kind is Kind.crashed or self._follows_injected_error()
         if self._is_hurried and is_injected and isinstance(decision, Retry) and failure.kind is not Kind.not_ready:

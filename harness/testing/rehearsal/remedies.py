@@ -102,7 +102,7 @@ _SWEEP = f"If the task loops over independent rows, {_ONE_JOB_FOR_EACH_ROW} Othe
 
 @dataclass(frozen=True, slots=True)
 class Baseline:
-    """What is known of the struck job from an undisturbed run.
+    """The struck job's behaviour in an undisturbed run.
 
     Attributes:
         history: Its events.

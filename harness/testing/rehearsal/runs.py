@@ -1,4 +1,4 @@
-"""Run the job under test once: send it, see its fault through and observe the result."""
+"""Run the job under test once: send it, inject its fault and observe the result."""
 
 import asyncio
 import atexit
@@ -26,7 +26,7 @@ from harness.testing.rehearsal.watched import End, RehearsedJob
 #: A lasting error ends after this many calls of the handler, if the job is still retrying.
 MOST_LASTING_CALLS = 15
 NEED_TWO_PROCESSES = (FaultKind.duplicate_during, FaultKind.overlap)
-#: The most seconds for which the first run stays put after a job's duplicate has started.
+#: Maximum seconds for which the first run stays paused after a job's duplicate has started.
 _JOB_OVERLAP = 0.3
 _ANY_BLOCKED = text(
     "SELECT EXISTS (SELECT FROM pg_stat_activity "

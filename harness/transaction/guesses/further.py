@@ -29,7 +29,7 @@ from harness.transaction.guesses.references import ANY_KEY, Names, is_applicatio
 
 #: The objects that all the callbacks of a transaction may record here.
 ALLOWANCE = 20_000
-#: So many plain values in a collection take about as long as one object.
+#: The number of plain values in a collection that take about as long as one object.
 _VALUES_PER_OBJECT = 20
 _SEQUENCES = (list, set, tuple, deque)
 

@@ -63,12 +63,12 @@ class Senders(unittest.TestCase):
     def setUp(self):
         self.order_id = uuid4().hex
 
-    def test_atomic_requests(self):
+    def test_job_waits_for_an_atomic_request(self):
         for order_id in (self.order_id, uuid4().hex):  # the connection's next transaction has another name
             assert Client().post(f"/{order_id}").status_code == 200
             assert site.wait_until_seen(order_id) == ["new"]
 
-    def test_post_save_receiver_in_a_savepoint(self):
+    def test_job_that_is_sent_in_a_savepoint_waits_for_the_outer_commit(self):
         def ship(instance, **_):
             site.send(instance.id)
 
@@ -100,7 +100,7 @@ class Senders(unittest.TestCase):
             site.wait_until_parked(self.order_id)
         assert site.wait_until_seen(self.order_id) == ["new"]
 
-    def test_commits_by_hand(self):
+    def test_job_waits_for_a_manual_commit(self):
         transaction.set_autocommit(False)
         self.addCleanup(transaction.set_autocommit, True)
         for order_id in (self.order_id, uuid4().hex):
@@ -110,7 +110,7 @@ class Senders(unittest.TestCase):
 
 
 class InTestCase(TestCase):
-    def test_nothing_waits(self):
+    def test_job_does_not_wait(self):
         order = Order.objects.create(id=uuid4().hex)
         site.send(order.id)
         assert site.wait_until_seen(order.id) == [None]

@@ -1,4 +1,4 @@
-"""How a wait for a sender is bounded, shown and paid for, and the waits inside a job that can never end."""
+"""Test the limit, state and cost of a wait for a sender, and the waits inside a job that can never end."""
 
 import asyncio
 from contextlib import closing

@@ -39,7 +39,7 @@ def list_transactions() -> list[SenderTransaction]:
 
 @contextmanager
 def best_effort() -> Iterator[None]:
-    """Let a send or a wait go on after an error that has harmed nothing. The job runs as it would on Celery."""
+    """Let a send or a wait continue after a harmless error. The job runs as it would on Celery."""
     try:
         yield
     except SoftTimeLimitExceeded, SenderAborted:

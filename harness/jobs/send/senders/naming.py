@@ -89,7 +89,7 @@ def _fetch(raw: Any, columns: str) -> list[Any]:
 
 
 def _ask_aside(harness: Runtime, sender: SenderTransaction, link: Link) -> SenderName | None:
-    """Look the transaction up by its backend's PID. For changes that are not flushed yet, take a lock in its stead."""
+    """Look the transaction up by its backend's PID. For changes that are not flushed yet, take a lock instead."""
     side = SideConnection.of(harness.database)
     pid = None if link.raw is None else get_backend_pid(link.raw)
     if pid is not None and not 0 < pid <= _LARGEST_PID:

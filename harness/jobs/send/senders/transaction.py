@@ -1,4 +1,4 @@
-"""What is known about one open transaction of the application."""
+"""Track one open transaction of the application."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
@@ -14,7 +14,7 @@ class SenderAborted(HarnessError):
 
 
 class Link(NamedTuple):
-    """A transaction's way to the harness's database.
+    """A transaction's connection to the harness's database.
 
     Attributes:
         raw: Its DBAPI connection, or None if it has none yet.

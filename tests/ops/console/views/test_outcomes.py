@@ -156,7 +156,7 @@ def test_replay_reaches_the_job_for_which_an_ordering_key_waits(admin, place):
     assert [drive(place) for _ in range(4)] == [1, 1, 1, 0]
 
 
-def test_replay_goes_on_after_its_jobs_in_flight_were_erased(admin, place):
+def test_replay_continues_after_its_jobs_in_flight_were_erased(admin, place):
     fail(place, 1, "a", tenant="acme")
     fail(place, 2, "g", tenant="globex")
     admin.bulk.start(BulkRequest("replay", stop_after=1), Filter(), expect=3)
