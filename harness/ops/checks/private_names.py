@@ -64,6 +64,9 @@ PRIVATE_NAMES = {
     "django.db.backends.base.base": {"_commit": "the job's COMMIT", "run_on_commit": "on_commit callbacks"},
     "django.db.backends.utils": {"execute_wrappers": "the checks of a job's statements"},
     "django.db.transaction": dict.fromkeys(("atomic_blocks", "needs_rollback"), "detection of a rolled-back job"),
+    "django_lifecycle.mixins": dict.fromkeys(
+        ("_initial_state", "_reset_initial_state"), "running a hook once when a job saves its model twice"
+    ),
 }
 
 

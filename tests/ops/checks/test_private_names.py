@@ -3,7 +3,7 @@
 import importlib
 import shutil
 import sys
-from importlib.util import module_from_spec, spec_from_file_location
+from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from pathlib import Path
 
 import celery
@@ -13,8 +13,10 @@ import sqlalchemy
 from harness.ops.checks.private_names import PRIVATE_NAMES, find_used_names, private_names
 from tests.rigs.workers import Worker
 
+LIFECYCLE = "django_lifecycle.mixins"
 
-@pytest.mark.parametrize("module", PRIVATE_NAMES)
+
+@pytest.mark.parametrize("module", [module for module in PRIVATE_NAMES if module != LIFECYCLE])
 def test_installed_library_uses_each_name(module):
     pytest.importorskip(module)
     assert PRIVATE_NAMES[module].keys() <= find_used_names(module)
@@ -27,6 +29,19 @@ def test_name_that_is_defined_but_no_longer_called_is_reported(tmp_path, monkeyp
     monkeypatch.setitem(sys.modules, "celery.app.amqp", changed)
     [found] = private_names.function(None)
     assert found.startswith("celery.app.amqp no longer uses _create_task_sender")
+
+
+@pytest.mark.parametrize("name", [None, *PRIVATE_NAMES[LIFECYCLE]])
+def test_django_lifecycle_is_reported_only_if_it_has_renamed_a_name(name, tmp_path, monkeypatch):
+    # Importing it would need Django's settings.
+    package = find_spec("django_lifecycle") or pytest.skip("needs django-lifecycle")
+    source = Path(package.origin).with_name("mixins.py").read_text()
+    (tmp_path / "mixins.py").write_text(source.replace(f"self.{name}", "self._renamed"))
+    changed = module_from_spec(spec_from_file_location(LIFECYCLE, tmp_path / "mixins.py"))
+    monkeypatch.setitem(sys.modules, LIFECYCLE, changed)
+    assert find_used_names(LIFECYCLE)
+    found = [each.partition(",")[0] for each in private_names.function(None)]
+    assert found == ([f"{LIFECYCLE} no longer uses {name}"] if name else [])
 
 
 @pytest.mark.slow
