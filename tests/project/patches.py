@@ -161,6 +161,11 @@ PATCHES = (
         "A process that runs jobs; only observes",
     ),
     Patch(
+        ["transaction/lookups.py"],
+        "The keys of `session.info` and of the application's thread-locals, with equal strings that count lookups",
+        "One job, from its first after-commit callback",
+    ),
+    Patch(
         ["transaction/emulation/block_callbacks.py"],
         "The moment of django-lifecycle's `_reset_initial_state` callback, and a model's `_initial_state`",
         "One job",
@@ -295,5 +300,4 @@ OTHER_NAMES = {
     "ddtrace": "_span_aggregator",
     "Django": "_TestState _from_testcase _get_test_db_name _meta _return_value",
     "Sentry": "_breadcrumbs",
-    "django-lifecycle": "_initial_state",
 }

@@ -46,7 +46,8 @@ from harness.transaction.guesses.references import (
     join_names,
     read_global,
 )
-from harness.transaction.guesses.thread_locals import ReplacedLocals
+from harness.transaction.guesses.thread_locals import CountingKeys, ReplacedLocals, watch_additions
+from harness.transaction.lookups import count_lookups, read_uncounted
 
 #: Bounds on the work for each callback: the objects to visit, and the items of a collection to record.
 _MAX_OBJECTS = _MAX_ITEMS = 100
@@ -386,6 +387,7 @@ class Snapshot:
         self._changes: Sequence[list[Reassignment]] = ()
         #: This thread's attributes of each `threading.local`, and a copy of them.
         self._thread_locals: list[tuple[dict[str, Any], dict[str, Any]]] = []
+        self._counting_keys: CountingKeys = {}
         #: The attributes of those that the callback and its helpers may assign.
         self._assigned: frozenset[str] = _NO_NAMES
         self._globals = _NO_GLOBALS
@@ -445,7 +447,8 @@ class Snapshot:
             if type(local) is not threading.local:
                 reader.read_methods(type(local))
             with suppress(Exception):  # a subclass runs its `__init__` on first use in each thread
-                self._thread_locals.append((vars(local), dict(vars(local))))
+                self._thread_locals.append((vars(local), read_uncounted(vars(local))))
+                self._counting_keys |= watch_additions(vars(local))
         kinds = ["STORE_ATTR"]
         if reader.names.get("LOAD_GLOBAL", _NO_NAMES) & {"setattr", "delattr"}:
             kinds.append("LOAD_CONST")
@@ -462,6 +465,7 @@ class Snapshot:
         for group in self._groups if is_final else ():  # which fail no job
             group.compare()
         for place, values in self._thread_locals:
+            count_lookups(place, set())
             keys = (place.keys() | values.keys()) - self._assigned
             found = (Reassignment(place, key, read(values, key), read(place, key)) for key in keys)
             changes.append([each for each in found if each.new is not each.old and not is_closeable(each.old)])
@@ -491,7 +495,7 @@ class Snapshot:
             restore(changes),
             restore_all(further) as restored,
             keep_saves_current(chain(changes, *(each.split() for each in restored)) if self._has_models else None),
-            self.recorded.replaced.restore(local_changes),
+            self.recorded.replaced.restore(local_changes, self._counting_keys),
         ):
             return self._context.run(self.callback, *args)
 

@@ -1,18 +1,20 @@
 """Restore the application's thread-locals for an after-commit callback, whose helper may replace them."""
 
-import logging
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import lru_cache
 from numbers import Number
 from operator import eq
 from typing import Any
 
 from harness.core.errors import UsageError
 from harness.transaction.guesses.places import MISSING, Reassignment, are_identical, read, restore, write
+from harness.transaction.lookups import CountingKey, count_lookups, read_uncounted
 
 _BUFFERS = (list, dict, set, deque)
+
+#: The keys that count the lookups of attributes, by the ID of the thread's dictionary and the attribute's name.
+type CountingKeys = dict[tuple[int, str], CountingKey]
 
 
 class LostThreadLocal(UsageError):
@@ -27,7 +29,7 @@ class ReplacedLocals:
         self._replaced: dict[tuple[int, str], tuple[object, object]] = {}
 
     @contextmanager
-    def restore(self, changes: list[Reassignment]) -> Iterator[None]:
+    def restore(self, changes: list[Reassignment], keys: CountingKeys) -> Iterator[None]:
         """Give the block the earlier values. Raises LostThreadLocal if it resets one that has grown since."""
         shown = [change._replace(old=self._find_value(change)) for change in changes]
         lost = None
@@ -38,7 +40,7 @@ class ReplacedLocals:
                     continue
                 if isinstance(left, Number) and left == given.old:
                     write(change.place, change.key, change.new)
-                elif self._loses_additions(change, left):
+                elif self._loses_additions(change, keys.get((id(change.place), change.key))):
                     lost = change.key
                 else:  # in a plain task, the handler's next assignment would have replaced it again
                     self._replaced[id(change.place), change.key] = change.old, left
@@ -49,15 +51,12 @@ class ReplacedLocals:
                 "The job's later changes to that attribute are lost. Pass the value to the callback as an argument"
             )
 
-    def _loses_additions(self, change: Reassignment, left: object) -> bool:
-        """Return whether a plain task's handler may have added to the value that a callback has `left`."""
+    def _loses_additions(self, change: Reassignment, key: CountingKey | None) -> bool:
+        """Return whether a plain task's handler may have added to the value that a callback has left."""
+        if key is not None and key.successor is not change.old:
+            return key.was_read and may_include(key.successor, change.old)
         earlier, _ = self._replaced.get((id(change.place), change.key), (MISSING, None))
-        if not (may_include(change.new, change.old) or may_include(change.old, earlier)):
-            return False
-        if left is None and isinstance(change.old, int | str):  # an ID is cleared so, and `+=` would fail on it
-            _warn_of_cleared(change.key)
-            return False
-        return True
+        return may_include(change.new, change.old) or may_include(change.old, earlier)
 
     def _find_value(self, change: Reassignment) -> object:
         """Return the value at the callback's commit, or the successor of a buffer that has been drained."""
@@ -65,13 +64,10 @@ class ReplacedLocals:
         return left if given is change.old and isinstance(given, _BUFFERS) else change.old
 
 
-@lru_cache
-def _warn_of_cleared(name: str) -> None:
-    logging.getLogger("harness").warning(
-        "An after-commit callback set the thread-local attribute %r to None, which the job has changed since. If it "
-        "is a count, later callbacks see the earlier amounts again. Pass the value to the callback as an argument.",
-        name,
-    )
+def watch_additions(place: dict[str, Any]) -> CountingKeys:
+    """Begin to count the lookups of the attributes that may be either a total or an ID."""
+    names = {name for name, value in read_uncounted(place).items() if type(value) in (int, str)}
+    return {(id(place), name): key for name, key in count_lookups(place, names).items()}
 
 
 def may_include(later: Any, earlier: Any) -> bool:

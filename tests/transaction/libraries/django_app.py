@@ -231,6 +231,18 @@ class Meter:
         say(current.usage)
         current.usage = 0
 
+    def clear(self):
+        say(current.usage)
+        current.usage = None
+
+    def delete(self):
+        say(current.usage)
+        del current.usage
+
+    def forget_user(self):
+        say(current.user)
+        del current.user
+
     def sign_off(self):
         say(current.user)
         current.user = None
@@ -249,6 +261,52 @@ def resets_a_counter_in_a_helper(job):
     for amount in 1, 10, 100:
         current.usage += amount
         on_commit(lambda: meter.flush(), robust=True)
+
+
+def count_usage(reset):
+    current.usage = None
+    for amount in 1, 10, 100:
+        current.usage = (getattr(current, "usage", None) or 0) + amount
+        on_commit(reset, robust=True)
+
+
+@program
+def clears_a_counter_in_a_helper(job):
+    count_usage(lambda: meter.clear())
+
+
+@program
+def clears_a_counter_in_a_helper_and_at_the_end(job):
+    count_usage(lambda: meter.clear())
+    current.usage = None
+
+
+@program
+def deletes_a_counter_in_a_helper(job):
+    count_usage(lambda: meter.delete())
+
+
+@program
+def zeroes_a_numeric_id_in_a_helper(job):
+    for current.usage in 1, 2, 3:
+        on_commit(lambda: meter.flush())
+
+
+@program
+def deletes_a_numeric_id_in_a_helper(job):
+    for current.user in 1, 2, 3:
+        on_commit(lambda: meter.forget_user())
+
+
+@program
+def uses_a_numeric_id_between_callbacks_and_in_its_log(job):
+    handler = logging.Handler()
+    handler.addFilter(lambda record: getattr(current, "user", None) and False)
+    for current.user in 1, 1, 2:
+        on_commit(lambda: None)
+        write(str(current.user))
+        on_commit(lambda: meter.sign_off())
+        get_logger(handler).info("signed off")
 
 
 @program

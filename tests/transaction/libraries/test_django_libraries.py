@@ -22,6 +22,9 @@ ALIKE = {
     "clears_the_user_in_a_helper": (["ann", "bob", "cy"], []),
     "clears_a_numeric_id_in_a_helper": ([1, 2, 3], []),
     "clears_a_numeric_id_in_a_helper_and_at_the_end": ([7], []),
+    "zeroes_a_numeric_id_in_a_helper": ([1, 2, 3], []),
+    "deletes_a_numeric_id_in_a_helper": ([1, 2, 3], []),
+    "uses_a_numeric_id_between_callbacks_and_in_its_log": ([1, 1, 2], ["1", "1", "2"]),
     "sets_the_same_numeric_id_in_a_helper": ([50_001, 50_002], []),
     "logs_in_a_thread": ([], ["fetched", "order"]),
     "logs_through_a_listener": ([], ["fetched"]),
@@ -61,9 +64,18 @@ def test_job_is_refused_with_the_fix(site, name):
     assert run.rows == []
 
 
-def test_counter_that_a_helper_resets_leaves_a_dead_letter(site):
-    assert site.run("resets_a_counter_in_a_helper", "plain").said == [1, 10, 100]
-    assert "thread-local attribute 'usage'" in site.run("resets_a_counter_in_a_helper", "job").error
+@pytest.mark.parametrize(
+    "name",
+    [
+        "resets_a_counter_in_a_helper",
+        "clears_a_counter_in_a_helper",
+        "clears_a_counter_in_a_helper_and_at_the_end",
+        "deletes_a_counter_in_a_helper",
+    ],
+)
+def test_counter_that_a_helper_resets_leaves_a_dead_letter(site, name):
+    assert site.run(name, "plain").said == [1, 10, 100]
+    assert "thread-local attribute 'usage'" in site.run(name, "job").error
 
 
 def test_log_handler_in_the_handlers_thread_rolls_back_without_a_warning(site):
