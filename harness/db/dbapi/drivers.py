@@ -9,8 +9,8 @@ from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from psycopg2.extensions import JSON, JSONARRAY, JSONB, JSONBARRAY, register_type
 from psycopg2.extensions import connection as PgConnection
-from psycopg2.extras import register_default_json, register_default_jsonb
 from sqlalchemy.util import await_only
 
 from harness.core.errors import TransactionRefused
@@ -24,6 +24,9 @@ DRIVER_ARGUMENTS = ("autocommit", "connection_factory", "context", "cursor_facto
 _UNREPLICATED = re.compile(
     r"s[yi]n[ck]h?r\w+ repli|r[eé]pli\w+ s[yiíì]n[ck]h?r|синхрон\w+ репл|同期レプリ|同步复制|동기식 복제", re.IGNORECASE
 )
+#: The types that the harness reads with the driver's defaults: psycopg2's casters, and the OIDs for psycopg 3.
+_DEFAULT_CASTERS: tuple[Any, ...] = (JSON, JSONARRAY, JSONB, JSONBARRAY)
+_LOADED_TYPES = {"json": 114, "jsonb": 3802, "timestamptz": 1184}
 _asyncpg_checks: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 #: For a connection of asyncpg that is committing, the SQL that has yet to precede its COMMIT.
 _asyncpg_prefixes: dict[Any, str] = {}
@@ -59,9 +62,10 @@ def get_status(connection: Any) -> int:
     driver = getattr(connection, "driver_connection", connection)
     if isinstance(driver, PgConnection):
         return TxStatus.LOST if driver.closed else driver.get_transaction_status()
-    if is_asyncpg(driver):
-        return TxStatus.LOST if driver.is_closed() else TxStatus.OPEN if driver.is_in_transaction() else TxStatus.IDLE
-    return TxStatus.LOST if driver.closed else int(driver.info.transaction_status)
+    if hasattr(driver, "pgconn"):
+        status: int = driver.pgconn.transaction_status  # which libpq reports as LOST for a closed connection
+        return status
+    return TxStatus.LOST if driver.is_closed() else TxStatus.OPEN if driver.is_in_transaction() else TxStatus.IDLE
 
 
 def get_descriptor(connection: Any) -> int:
@@ -107,13 +111,12 @@ def is_lost(connection: Any) -> bool:
 def use_default_loaders(cursor: Any) -> Any:
     """Make a cursor ignore the application's loaders, and return it. Django's leave jsonb as a string, for example."""
     if not hasattr(cursor, "adapters"):
-        register_default_json(cursor)
-        register_default_jsonb(cursor)
+        for caster in _DEFAULT_CASTERS:
+            register_type(caster, cursor)
         return cursor
     import psycopg
 
-    for name in ("json", "jsonb", "timestamptz"):
-        oid = psycopg.adapters.types[name].oid
+    for oid in _LOADED_TYPES.values():
         cursor.adapters.register_loader(oid, psycopg.adapters.get_loader(oid, psycopg.pq.Format.TEXT))
     return cursor
 

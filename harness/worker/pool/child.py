@@ -14,7 +14,7 @@ from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from billiard import current_process
-from celery import current_app
+from celery._state import get_current_app
 from celery.app.task import Context
 from celery.exceptions import Ignore, NotRegistered, Retry
 from celery.utils.saferepr import saferepr
@@ -144,9 +144,9 @@ def load_job(
     name: str, uuid: str, request: dict[str, Any], received: BrokerMessage, decoded: Any
 ) -> CurrentDelivery | Failure:
     """Decode a message into a delivery, or return why no handler can run it."""
-    app = current_app._get_current_object()
+    app = get_current_app()
     try:
-        task: JobTask = app.tasks[name]
+        task: JobTask = (app._tasks if app.finalized else app.tasks)[name]  # `tasks` takes a lock each time
     except NotRegistered:
         text = f"Job {name!r} is not registered in this pool process. Define it when its module is imported."
         return Failure(Kind.unknown_task, "LookupError", text)
@@ -187,7 +187,7 @@ def record_message(
     Without `sends_errbacks` the body is not decoded. `orphan` is the dead process's transaction,
     which holds the job's fence until the server notices.
     """
-    app = current_app._get_current_object()
+    app = get_current_app()
     harness = Runtime.of(app)
     task: Any = app.tasks.get(name) if name else None
     spec = task.spec if task is not None and getattr(task, "is_job", False) else None

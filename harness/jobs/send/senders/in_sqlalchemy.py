@@ -21,6 +21,7 @@ from sqlalchemy.orm.attributes import instance_state
 from harness.core.forks import after_fork, detect_fork
 from harness.core.run_once import run_once
 from harness.db.listeners import add_listener
+from harness.db.session import WorkSession
 from harness.jobs.send.senders.transaction import Link, SenderTransaction
 from harness.runtime import Runtime, is_job
 from harness.transaction.proxy import ConnectionProxy
@@ -139,6 +140,8 @@ def _note_statement(*arguments: Any) -> None:
 
 
 def _note_connection(session: Session, _: SessionTransaction, connection: Connection) -> None:
+    if type(session) is WorkSession:  # it begins before the handler, and a job's own transaction is no sender
+        return
     if CURRENT.get() is not None or (outermost := session.get_transaction()) is None:
         return
     sender = _note(outermost)
