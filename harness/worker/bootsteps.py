@@ -159,7 +159,7 @@ class PausesStep(OuterStep):
 
 
 class ShutdownStep(OuterStep):
-    """Announce a shutdown to the pool, so that no process keeps waiting for a server."""
+    """Announce a shutdown to the pool, so that no process keeps waiting for a server. `Consumer.shutdown` ends it."""
 
     def start(self, worker: Any) -> None:
         memory = map_shared_memory(worker, 1)
@@ -172,7 +172,6 @@ class ShutdownStep(OuterStep):
 
     def stop(self, worker: Any) -> None:
         signals.worker_shutting_down.disconnect(SHUTDOWN.announce)
-        SHUTDOWN.close()
 
 
 def _hear_shutdown(harness: Runtime, memory: mmap.mmap) -> None:

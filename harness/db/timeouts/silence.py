@@ -19,9 +19,11 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, Engine
 
 from harness.core.forks import after_fork, detect_fork
+from harness.core.shutdown import SHUTDOWN
 from harness.db.dbapi.drivers import TxStatus, get_backend_pid, get_status
 from harness.db.native_threads import NativeEvent, NativeLock, get_native, start_native_thread
 from harness.db.timeouts.deadlines import TIMEOUT, shut_down
+from harness.db.timeouts.giving_up import SILENT_SERVER, is_timeout
 from harness.db.timeouts.orphans import END_SESSIONS, HAS_XID, OwnTransaction, evaluate
 from harness.db.timeouts.sockets import measure_silence
 
@@ -81,6 +83,8 @@ class WatchedDatabase(Protocol):
 class WatchedJob(Protocol):
     """The part of `JobTransaction` that the detector uses."""
 
+    def is_in_handler(self) -> bool: ...
+
     def can_only_be_waiting(self) -> bool: ...
 
     def get_identity(self) -> OwnTransaction | None: ...
@@ -102,6 +106,13 @@ class _Use:
     is_exact: bool = False
     #: When a later statement first got through the pooler, so that this one cannot have been queued any more.
     overtaken_at: float | None = None
+    #: The same as `ask_after`, for a use that holds up a shutdown.
+    ask_at_shutdown_after: float = LEAST_PATIENCE
+
+    @property
+    def holds_up_shutdown(self) -> bool:
+        """Whether a stopping worker waits for this use, although it serves no handler."""
+        return SHUTDOWN.has_begun and not (self.job is not None and self.job.is_in_handler())
 
 
 class _Orphan(NamedTuple):
@@ -191,11 +202,12 @@ class SilenceDetector:
             except Exception as error:
                 log.debug("Could not ask PostgreSQL about a slow statement: %r", error)
                 # Any other error comes from a server that answers, or from a pooler whose queue is long.
-                if "timeout expired" in str(error):
-                    for raw, use in uses:
-                        if use.job is None:
-                            self._break(raw, use, "a new connection got no answer either")
+                for raw, use in uses:
+                    is_given_up = use.holds_up_shutdown and SILENT_SERVER.is_given_up
+                    if is_given_up or (use.job is None and is_timeout(error)):
+                        self._break(raw, use, "a new connection got no answer either")
             for _, use in uses:
+                use.ask_at_shutdown_after = use.waited + LEAST_PATIENCE
                 is_first = use.overtaken_at is not None and not use.ask_after
                 use.ask_after = use.waited + (4 * _EVERY if is_first else min(use.waited, LONGEST_GAP))
 
@@ -250,6 +262,9 @@ def _note_wait(raw: Any, use: _Use, seconds: float = 0.0) -> bool:
         use.waited = silence
         use.ask_after = 0.0
         use.overtaken_at = None
+        use.ask_at_shutdown_after = LEAST_PATIENCE
+    if use.holds_up_shutdown:
+        return use.waited >= (_EVERY if SILENT_SERVER.is_given_up else use.ask_at_shutdown_after)
     return use.waited >= max(use.ask_after, use.database.patience or PATIENCE)
 
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 
 from harness.core import failpoints
+from harness.db.timeouts.giving_up import SILENT_SERVER
 from harness.runtime import Runtime
 from harness.store.monitoring.heartbeats import RECEIVER
 from harness.worker.extensions import get_extensions
@@ -144,7 +145,7 @@ class Supervisor:
                 self._running[role] = standby.pid
             for role in list(self._running):
                 self._terminate(role)
-            deadline = time.monotonic() + GRACE
+            deadline = time.monotonic() + (0 if SILENT_SERVER.is_given_up else GRACE)
             self._stopping = dict.fromkeys(self._stopping, deadline)
             self._threads.stop()
             self._threads.join(deadline)

@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from uuid import uuid4
 
@@ -13,6 +14,7 @@ from kombu import Connection
 from tests.rigs.proxy import Proxy
 from tests.rigs.queues import messages
 from tests.rigs.servers import Postgres, RabbitMQ, Servers, Service
+from tests.rigs.silent_proxy import Link, SilentProxy
 from tests.rigs.workers import ForkedWorker, State, Worker, client, on_one_broker, until
 
 AWAY = 20.0
@@ -284,3 +286,63 @@ def test_worker_that_holds_a_message_in_an_outage_exits_at_sigterm(
     finally:
         worker.end()
     assert messages(broker_url) == 1
+
+
+@pytest.mark.parametrize(("pool", "adapter"), [("prefork", "django"), ("threads", "sessions")])
+def test_worker_that_holds_a_message_for_a_silent_server_exits_at_sigterm(
+    database: str, state: State, redis_url: str, tmp_path: Path, pool: str, adapter: str
+) -> None:
+    with closing(SilentProxy(database)) as proxy, client(redis_url) as sender:
+        options = {"options": ["-P", pool], "environment": {"TEST_ADAPTER": adapter}, "harness_outage_hold": 900}
+        worker = ForkedWorker(redis_url, proxy.url, tmp_path / "log", concurrency=1, **options)
+        try:
+            worker.start()
+
+            def fall_silent_at_the_fence(link: Link, data: bytes) -> None:
+                if b"held" in data:
+                    proxy.accepting.clear()
+                    proxy.shut_open_links()
+
+            proxy.on_request = fall_silent_at_the_fence
+            sender.send_task("credit", task_id="held", time_limit=600, soft_time_limit=500)
+            until(lambda: not proxy.accepting.is_set())
+            worker.terminate()
+            assert worker.process.wait(30) == 0
+        finally:
+            worker.end()
+    assert (messages(redis_url), state.effects("held")) == (1, 0)
+
+
+def test_stopping_worker_waits_for_a_silent_queue_only_once(database: str, state: State, tmp_path: Path) -> None:
+    with closing(SilentProxy(database)) as proxy:
+        worker = ForkedWorker("harness://", proxy.url, tmp_path / "log", concurrency=1)
+        try:
+            worker.start()
+            proxy.accepting.clear()
+            proxy.shut_open_links()
+            worker.terminate()
+            assert worker.process.wait(30) == 0
+        finally:
+            worker.end()
+    assert worker.has_logged("PostgreSQL does not answer, and the worker is shutting down")
+
+
+def test_running_job_outlasts_a_silence_during_the_shutdown(
+    database: str, state: State, redis_url: str, tmp_path: Path
+) -> None:
+    with closing(SilentProxy(database)) as proxy, client(redis_url) as sender:
+        worker = ForkedWorker(redis_url, proxy.url, tmp_path / "log", concurrency=1, options=["-P", "threads"])
+        try:
+            worker.start()
+            with state.block_handlers():
+                sender.send_task("credit", task_id="running")
+                until(lambda: state.sql("SELECT FROM pg_locks WHERE relation = 'ledger'::regclass AND NOT granted"))
+                worker.terminate()
+                proxy.accepting.clear()
+                proxy.shut_open_links()
+                worker.wait_for_log("PostgreSQL does not answer, and the worker is shutting down")
+                proxy.resume()
+            assert worker.process.wait(60) == 0
+        finally:
+            worker.end()
+    assert (state.fence("running"), state.effects("running")) == ("done", 1)
