@@ -45,6 +45,10 @@ class CountingKey(str):
             self._place, self.successor = None, value
         return self._place is not None
 
+    def was_deleted(self) -> bool:
+        """Return whether the entry was deleted or set to None, although it may have been assigned since."""
+        return not self.is_counting() and self.successor is None
+
     @property
     def was_read(self) -> bool:
         """Whether the entry had another lookup than its replacement."""

@@ -9,9 +9,16 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.db.listeners import add_listener
 from harness.transaction.before_commit import is_ours
 from harness.transaction.emulation.queued_work import CommittedQueues
 from harness.transaction.guesses import Snapshot
+
+_AMBIGUOUS = (
+    "removed items from the session's queue {!r} after a rollback, and committed it with items that equal earlier "
+    "ones. In a job the after_commit listeners run at the end, so they might miss the new items. Empty the queue in an "
+    "after_rollback listener, or pass atomic=False."
+)
 
 
 def defer_after_commit(
@@ -19,16 +26,35 @@ def defer_after_commit(
     queue: list[Callable[[], object]],
     closures: list[Snapshot],
     on_event: Callable[[Session], None] | None = None,
+    report: Callable[[str], object] | None = None,
 ) -> Callable[[], None]:
     """Queue the session's `after_commit` events instead of firing them. Return a function that undoes this.
 
     `closures` receives the listeners' snapshots, which have to be settled before the queue runs. `on_event` is
-    called in their place, when the session's objects have yet to expire.
+    called in their place, when the session's objects have yet to expire. `report` fails the job, and is needed if
+    the session can roll back.
     """
     dispatch: Any = session.dispatch
     listeners = dispatch.after_commit.for_modify(dispatch)
-    dispatch.after_commit = _DeferredEvent(listeners, queue, closures, on_event)
-    return lambda: setattr(dispatch, "after_commit", listeners)
+    deferred = dispatch.after_commit = _DeferredEvent(listeners, queue, closures, on_event, report)
+
+    def undo() -> None:
+        dispatch.after_commit = listeners
+        if deferred.queues is not None:
+            deferred.queues.stop(session)
+
+    return undo
+
+
+def get_queues(session: Session) -> CommittedQueues | None:
+    """Return what follows a session's queues, if it has committed for the application's listeners in this job."""
+    dispatch: Any = session.dispatch
+    return dispatch.after_commit.queues if type(dispatch.after_commit) is _DeferredEvent else None
+
+
+def _note_rollback(session: Session, _previous: object) -> None:
+    if queues := get_queues(session):
+        queues.note_rollback(session)
 
 
 @dataclass(eq=False, repr=False)
@@ -43,7 +69,8 @@ class _DeferredEvent:
     _queue: list[Callable[[], object]]
     _closures: list[Snapshot]
     _on_event: Callable[[Session], None] | None
-    _queues: CommittedQueues = field(default_factory=CommittedQueues)
+    _report: Callable[[str], object] | None
+    queues: CommittedQueues | None = None
     #: For each queued event, the `__dict__` of every loaded object and a copy of it.
     _snapshots: deque[list[tuple[Any, Any]]] = field(default_factory=deque)
     _filled: dict[tuple[int, str], Any] = field(default_factory=dict)
@@ -68,9 +95,10 @@ class _DeferredEvent:
             self._snapshots.append(loaded)
             calls = [self._load, *calls, self._unload]
         if has_listeners:
-            show = partial(self._queues.show, session, is_first=not self._queues.is_waiting)
-            self._queues.record(session)
-            calls = [show, *calls, partial(self._queues.finish, session)]
+            queues = self.queues = self.queues or CommittedQueues()
+            show = partial(queues.show, session, is_first=not queues.is_waiting)
+            self._record(queues, session)
+            calls = [show, *calls, partial(queues.finish, session)]
         self._queue.extend(calls)
 
     def _bind(self, listener: Callable[..., object], context: Context) -> Callable[..., object]:
@@ -81,9 +109,12 @@ class _DeferredEvent:
         self._closures.append(snapshot)
         return snapshot
 
-    def note_rollback(self, session: Session) -> None:
-        """Record that the session may have rolled back, and called its listeners for that."""
-        self._queues.note_rollback(session)
+    def _record(self, queues: CommittedQueues, session: Session) -> None:
+        for key in queues.record(session):
+            if self._report is not None:
+                self._report(_AMBIGUOUS.format(key))
+        if queues.has_entries:  # this event follows a rollback of any spelling, and its other listeners
+            add_listener(session, "after_soft_rollback", _note_rollback)
 
     def _load(self) -> None:
         """Fill in expired attributes. The first event includes later ones, whose objects a listener may also hold."""

@@ -1,83 +1,186 @@
-"""Follow the work that an application queues on a session, usually in `session.info`, for its commit listeners."""
+"""Follow the work that an application queues on a session, usually in `session.info`, for its commit listeners.
 
-from collections import deque
-from collections.abc import Iterator
+A plain task's listener empties its queue at each commit. In a job it runs later, so the committed items pile up. At
+each commit, every entry has therefore either grown or been replaced. One that has grown is shown once, whole, to the
+listeners of the commit at which it began: a listener may have been added only then. One that was replaced is shown
+anew. The entries of a dictionary follow the same rule.
+"""
+
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Collection, Iterable
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
+from itertools import islice
+from operator import is_
 from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.core.errors import UsageError
 from harness.transaction.before_commit import is_ours
 from harness.transaction.guesses import may_include
+from harness.transaction.lookups import CountingKey, count_lookups, read_uncounted
 
-_COLLECTIONS = (list, dict, set, deque)
-#: The size of the largest dictionary whose values may be queues of their own.
+_QUEUES = (list, set, deque)
+_COLLECTIONS = (*_QUEUES, dict)
+_MUTABLE_DICTIONARIES = (dict, defaultdict, OrderedDict, Counter)
+#: The number of a dictionary's first values that may be queues of their own.
 _MAX_QUEUES = 100
-#: Stand for a key that `session.info` lacks, and for the value of one that has been removed since its commit.
-_ABSENT, _REMOVED = object(), object()
+_ABSENT = object()
 
-#: The dictionary that holds a collection, by its ID, and the collection's key there.
-_Slot = tuple[int, Any]
+#: What the listeners of one commit are shown in a dictionary, by key. None removes the entry.
+type _Changes = dict[Any, _Entry | _Update | None]
 
 
-@dataclass(eq=False, repr=False)
-class _CommittedQueue:
-    """A collection on a session, and a copy of what it held at its latest commit. A rollback may have followed."""
+class UnreadWork(UsageError):
+    """No listener has taken the committed work that replaced an earlier entry of its queue."""
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class _Entry:
+    """An entry of a dictionary, from the commit at which it began."""
+
+    #: The application's own object at the latest commit, and at the latest commit or rollback.
+    committed: Any = None
+    latest: Any = None
+    #: What that held at the commit, if it is a queue or a dictionary.
+    items: Any = None
+    entries: _Entries | None = None
+    #: Whether it has been emptied, removed or replaced since the commit.
+    has_ended: bool = False
+    #: The items that a rollback has left in the queue.
+    after_rollback: list[Any] = field(default_factory=list)
+
+    def is_continued_by(self, value: Any, key: CountingKey | None, *, is_rollback: bool) -> bool:
+        """Return whether `value` has what was committed. `key` has counted the entry's lookups, if it could."""
+        if self.has_ended or value is _ABSENT:
+            return False
+        if value is not self.latest and not self._is_derived(value, key, is_rollback=is_rollback):
+            return False
+        if self.items is not None:
+            return _includes(value, self.items)
+        if self.entries is not None:
+            return bool(value) or not self.entries.latest
+        return value is self.committed or may_include(value, self.committed)
+
+    def _is_derived(self, value: Any, key: CountingKey | None, *, is_rollback: bool) -> bool:
+        """Return whether another object was made from the entry, as `[*queue, item]` or `total + 1` is."""
+        if not (value is self.committed or _is_alike(value, self.committed)):
+            return False
+        if self.entries is not None and not (type(value) in _MUTABLE_DICTIONARIES and self.entries.are_in(value)):
+            return False
+        if key is not None and not key.was_deleted():
+            return key.was_read
+        # An equal collection has the same work again, unless a rollback's listener has just taken an item back.
+        if isinstance(value, (*_COLLECTIONS, tuple)) and (key is not None or not is_rollback):
+            return len(value) > len(self.committed if self.items is None else self.items)
+        return True
+
+    def may_be_refilled(self, value: Any) -> bool:
+        """Return whether a queue may have been emptied after a rollback, and then given the committed items again."""
+        if not self.after_rollback or len(value) >= len(self.after_rollback):
+            return False
+        rolled_back = _count_objects(self.after_rollback) - _count_objects(self.items)
+        return not rolled_back.keys().isdisjoint(map(id, self.items))
+
+    def build(self) -> Any:
+        """Return the application's own object if it holds what was committed, or else a copy that does."""
+        if self.items is not None:
+            return self.committed if _are_identical(self.committed, self.items) else self.items
+        if self.entries is None:
+            return self.committed
+        contents = {key: entry.build() for key, entry in self.entries.first.items()}
+        if list(contents) == list(self.committed) and _are_identical(contents.values(), self.committed.values()):
+            return self.committed
+        return _copy_with(self.committed, contents)
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class _Update:
+    """The entries of a dictionary that were replaced or removed at one commit."""
+
+    dictionary: Any
+    changes: _Changes
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class _Uncommitted:
+    """An entry that was assigned or removed after the last commit, and that its listeners must not see."""
 
     place: dict[Any, Any]
     key: Any
-    collection: Any
-    contents: Any
+    value: Any
+    committed: Any = None
 
     def put_back(self) -> None:
-        self.place[self.key] = self.collection if _is_same(self.collection, self.contents) else self.contents
+        """Make the change again, unless that would bring back what a listener has taken."""
+        if self.value is _ABSENT:
+            self.place.pop(self.key, None)
+        elif self.place.get(self.key) is self.committed or not may_include(self.value, self.committed):
+            self.place[self.key] = self.value
 
 
-class _CommittedValues:
-    """Like `CommittedQueues`, for the entries of `session.info` that are not collections."""
+class _Entries:
+    """Follows the entries of one dictionary from commit to commit.
 
-    def __init__(self) -> None:
-        self._latest: dict[Any, Any] = {}
-        #: For each recorded commit, the entries that had changed since the one before.
-        self._commits: deque[dict[Any, Any]] = deque()
-        #: For each key, the last of those that has it.
-        self._changed_by: dict[Any, dict[Any, Any]] = {}
-        #: The entries that were changed after the last commit.
-        self._uncommitted: dict[Any, Any] = {}
+    Args:
+        is_nested: Whether the dictionary is itself an entry, which is shown with the keys that are added to it later.
+    """
 
-    def record(self, session: Session) -> None:
-        values = _list_values(session)
-        changes: dict[Any, Any] = {}
-        self._commits.append(changes)
-        for key, value in self._find_changes(values).items():
-            if not may_include(
-                value, self._latest.get(key)
-            ):  # a running total is shown once, or its parts would repeat
-                self._changed_by[key] = changes
-            self._changed_by[key][key] = value
-        self._latest = values
+    def __init__(self, *, is_nested: bool = False) -> None:
+        self._is_nested = is_nested
+        self.latest: dict[Any, _Entry] = {}
+        #: The first entry under each key of a nested dictionary.
+        self.first: dict[Any, _Entry] = {}
 
-    def note_rollback(self, session: Session) -> None:
-        self._latest |= dict.fromkeys(self._latest.keys() - session.info.keys(), _REMOVED)
+    def are_in(self, dictionary: dict[Any, Any]) -> bool:
+        return dictionary.keys() >= self.latest.keys()
 
-    def show(self, session: Session, *, is_first: bool) -> None:
-        if is_first:
-            values = _list_values(session)
-            self._uncommitted = self._find_changes(values)
-            self._latest, self._changed_by = {}, {}
-            _assign(session, dict.fromkeys(values, _ABSENT))
-        _assign(session, self._commits.popleft())
+    def record(self, current: dict[Any, Any], keys: dict[str, CountingKey], ambiguous: list[Any]) -> _Changes:
+        """Return what a commit's listeners have to be shown. Add the keys of the queues that are `ambiguous`."""
+        changes: _Changes = dict.fromkeys(self.latest.keys() - current.keys())
+        for key in changes:
+            del self.latest[key]
+        for key, value in current.items():
+            entry = self.latest.get(key)
+            if entry is not None and entry.committed is value and entry.items is entry.entries and not entry.has_ended:
+                entry.latest = value  # a plain value that is unchanged, as most are
+                continue
+            if entry is None or not entry.is_continued_by(value, keys.get(key), is_rollback=False):
+                entry = self.latest[key] = self._begin(value)
+                (self.first if self._is_nested and key not in self.first else changes)[key] = entry
+            if entry.may_be_refilled(value):
+                ambiguous.append(key)
+            entry.committed = entry.latest = value
+            entry.after_rollback = []
+            if entry.items is not None:
+                entry.items = copy(value)
+            elif entry.entries is not None and (inner := entry.entries.record(value, {}, ambiguous)):
+                changes[key] = _Update(value, inner)
+        return changes
 
-    def finish(self, session: Session) -> None:
-        if not self._commits:
-            _assign(session, self._uncommitted)
-            self._uncommitted = {}
+    def _begin(self, value: Any) -> _Entry:
+        if isinstance(value, dict) and not self._is_nested:
+            return _Entry(entries=_Entries(is_nested=True))
+        if not isinstance(value, _QUEUES) or (self._is_nested and len(self.latest) > _MAX_QUEUES):
+            return _Entry()
+        return _Entry(items=())
 
-    def _find_changes(self, values: dict[Any, Any]) -> dict[Any, Any]:
-        entries = dict.fromkeys(self._latest, _ABSENT) | values
-        return {key: value for key, value in entries.items() if value is not self._latest.get(key, _ABSENT)}
+    def end_emptied(self, current: dict[Any, Any], keys: dict[str, CountingKey], *, is_rollback: bool) -> None:
+        """End the entries that a rollback's listeners or the handler have emptied."""
+        for key, entry in self.latest.items():
+            value = current.get(key, _ABSENT)
+            if entry.latest is value and entry.items is entry.entries:  # a plain value that is unchanged
+                continue
+            if not entry.is_continued_by(value, keys.get(key), is_rollback=is_rollback):
+                entry.has_ended = True
+                continue
+            entry.latest = value
+            if entry.entries is not None:
+                entry.entries.end_emptied(value, {}, is_rollback=is_rollback)
+            elif entry.items is not None and len(value) > max(len(entry.items), len(entry.after_rollback)):
+                entry.after_rollback = list(value)
 
 
 class CommittedQueues:
@@ -87,49 +190,99 @@ class CommittedQueues:
     """
 
     def __init__(self) -> None:
-        self._latest: dict[_Slot, _CommittedQueue] = {}
-        #: For each recorded commit, the collections that it was the first to cover.
-        self._commits: deque[list[_CommittedQueue]] = deque()
-        #: The collections that were filled after the commit whose listeners are running.
-        self._hidden: dict[_Slot, tuple[dict[Any, Any], Any]] = {}
-        self._values = _CommittedValues()
+        self._info = _Entries()
+        self._attributes = _Entries()
+        self._keys: dict[str, CountingKey] = {}
+        #: The number of entries and items at the latest commit, and whether a rollback has followed it.
+        self._size = 0
+        self._has_rolled_back = False
+        #: For each recorded commit, the changes to `session.info` and to the session's attributes.
+        self._commits: deque[tuple[_Changes, _Changes]] = deque()
+        self._uncommitted: list[_Uncommitted] = []
+        #: The keys of `session.info` whose dictionary a listener had emptied before it was shown an update.
+        self._drained: set[Any] = set()
 
-    def record(self, session: Session) -> None:
-        """Record what the session's collections hold now."""
-        new = []
-        for place, key, value in _list_collections(session):
-            known = self._latest.get((id(place), key))
-            if known is not None and known.collection is value and _has_grown(value, known.contents):
-                known.contents = _copy(value, known.contents)  # it is shown once, or its items would repeat
-            else:
-                new.append(_CommittedQueue(place, key, value, _copy(value)))
-                self._latest[id(place), key] = new[-1]
-        self._commits.append(new)
-        self._values.record(session)
+    def record(self, session: Session) -> list[Any]:
+        """Record what the session holds now. Return the keys of the queues whose new items cannot be told."""
+        ambiguous: list[Any] = []
+        info = self._info.record(_list_info(session), self._keys, ambiguous)
+        self._commits.append((info, self._attributes.record(_list_attributes(session), {}, ambiguous)))
+        self._count_lookups(session)
+        self._size = _count_all(session) if self.has_entries else 0
+        self._has_rolled_back = False
+        return ambiguous
 
     def note_rollback(self, session: Session) -> None:
-        """Start afresh with the collections that a rollback's listeners have emptied."""
-        self._latest = {slot: each for slot, each in self._latest.items() if _has_grown(each.collection, each.contents)}
-        self._values.note_rollback(session)
+        """Start afresh with the entries that a rollback's listeners have emptied."""
+        self._has_rolled_back = True
+        self._end_emptied(session, is_rollback=True)
+
+    def note_begin(self, session: Session) -> None:
+        """Start afresh with the entries that the handler has emptied between two transactions."""
+        if self._has_rolled_back or _count_all(session) < self._size:
+            self._end_emptied(session, is_rollback=False)
+
+    def _end_emptied(self, session: Session, *, is_rollback: bool) -> None:
+        if self.has_entries:
+            self._info.end_emptied(_list_info(session), self._keys, is_rollback=is_rollback)
+            self._attributes.end_emptied(_list_attributes(session), {}, is_rollback=is_rollback)
+            self._count_lookups(session)
+
+    def _count_lookups(self, session: Session) -> None:
+        if self._keys or self._info.latest:
+            self._keys = count_lookups(session.info, {key for key in self._info.latest if type(key) is str})
+
+    def stop(self, session: Session) -> None:
+        """Give `session.info` its original keys."""
+        if self._keys:
+            self._keys = count_lookups(session.info, set())
 
     def show(self, session: Session, *, is_first: bool) -> None:
-        """Give the session the collections of the oldest recorded commit."""
-        self._values.show(session, is_first=is_first)
+        """Give the session the entries of the oldest recorded commit."""
         if is_first:
-            self._latest.clear()
-            for place, key, value in list(_list_collections(session)):
-                if value:
-                    self._hidden[id(place), key] = place, place.pop(key)
-        for committed in self._commits.popleft():
-            self._hidden.pop((id(committed.place), committed.key), None)
-            committed.put_back()
+            self.stop(session)
+            self._hide(session.info, _list_info(session), self._info.latest)
+            self._hide(vars(session), _list_attributes(session), self._attributes.latest)
+            self._info, self._attributes = _Entries(), _Entries()
+        info, attributes = self._commits.popleft()
+        updated = (key for key, change in info.items() if isinstance(change, _Update))
+        self._drained.update(key for key in updated if not session.info.get(key))
+        _apply(session.info, info)
+        _apply(vars(session), attributes)
+
+    def _hide(self, place: dict[Any, Any], current: dict[Any, Any], committed: dict[Any, _Entry]) -> None:
+        for key in current.keys() | committed.keys():
+            value, entry = current.get(key, _ABSENT), committed.get(key)
+            if isinstance(value, _COLLECTIONS) and not value:
+                continue
+            place.pop(key, None)
+            if entry is None:
+                self._uncommitted.append(_Uncommitted(place, key, value))
+            elif value is not entry.committed and not isinstance(value, _COLLECTIONS):
+                self._uncommitted.append(_Uncommitted(place, key, value, entry.committed))
 
     def finish(self, session: Session) -> None:
-        """Return the collections that no commit has covered, if the last listener has run."""
-        while self._hidden and not self._commits:
-            (_, key), (place, value) = self._hidden.popitem()
-            place.setdefault(key, value)
-        self._values.finish(session)
+        """Return the entries that no commit has covered, if the last listener has run.
+
+        Raises:
+            UnreadWork: The listener that emptied a dictionary has not taken its later values.
+        """
+        if self._commits:
+            return
+        unread = [key for key in self._drained if session.info.get(key)]
+        self._drained.clear()
+        while self._uncommitted:
+            self._uncommitted.pop().put_back()
+        if unread:
+            raise UnreadWork(
+                f"An entry of session.info[{unread[0]!r}] was overwritten after a commit, and no after_commit listener "
+                "has taken its later value. Keep the listener for every commit, or pass atomic=False"
+            )
+
+    @property
+    def has_entries(self) -> bool:
+        """Whether the latest commit has found anything on the session."""
+        return bool(self._info.latest or self._attributes.latest)
 
     @property
     def is_waiting(self) -> bool:
@@ -148,30 +301,25 @@ def list_queued(session: Session, *, with_values: bool) -> set[object]:
     if all(map(is_ours, (*own, *after.parent_listeners, *before.parent_listeners))):
         return set()
     marks: set[object] = {id(listener) for listener in own if not is_ours(listener)}
-    marks |= {(key, id(value), _count_items(value)) for _, key, value in _list_collections(session) if value}
-    if with_values:
-        marks |= {(key, id(value)) for key, value in session.info.items() if not isinstance(value, _COLLECTIONS)}
+    for key, value in (*_list_info(session).items(), *_list_attributes(session).items()):
+        if not isinstance(value, _COLLECTIONS):
+            marks.update([(key, id(value))] if with_values else [])
+        elif value:
+            marks.add((key, id(value), _count_items(value)))
     return marks
 
 
-def _list_collections(session: Session) -> Iterator[tuple[dict[Any, Any], Any, Any]]:
-    for place, skipped in (session.info, frozenset()), (vars(session), _list_own_attributes()):
-        for key, value in place.items():
-            if isinstance(value, _COLLECTIONS) and key not in skipped and value is not session.info:
-                yield place, key, value
+def _list_info(session: Session) -> dict[Any, Any]:
+    """Return the application's entries of `session.info`. The harness's own have a callable as their key."""
+    entries = read_uncounted(session.info)
+    return {key: value for key, value in entries.items() if isinstance(value, _COLLECTIONS) or not callable(key)}
 
 
-def _list_values(session: Session) -> dict[Any, Any]:
-    """Return the entries of `session.info` that are not collections. The harness's own have a callable as their key."""
-    return {key: value for key, value in session.info.items() if not (isinstance(value, _COLLECTIONS) or callable(key))}
-
-
-def _assign(session: Session, values: dict[Any, Any]) -> None:
-    for key, value in values.items():
-        if value is not _ABSENT:
-            session.info[key] = value
-        elif not isinstance(session.info.get(key), _COLLECTIONS):
-            session.info.pop(key, None)
+def _list_attributes(session: Session) -> dict[str, Any]:
+    """Return the collections that the application keeps as attributes of a session."""
+    own = _list_own_attributes()
+    collections = ((key, value) for key, value in vars(session).items() if isinstance(value, _COLLECTIONS))
+    return {key: value for key, value in collections if key not in own and value is not session.info}
 
 
 @cache
@@ -179,44 +327,59 @@ def _list_own_attributes() -> frozenset[str]:
     return frozenset(vars(Session()))
 
 
-def _list_inner(collection: Any) -> list[tuple[Any, Any]]:
-    """Return the keys and values of the queues in a small dictionary, such as one list for each kind of message."""
-    if not isinstance(collection, dict) or len(collection) > _MAX_QUEUES:
-        return []
-    return [(key, value) for key, value in collection.items() if isinstance(value, list | set | deque)]
+def _apply(place: dict[Any, Any], changes: _Changes) -> None:
+    for key, change in changes.items():
+        if change is None:
+            place.pop(key, None)
+        elif isinstance(change, _Entry):
+            place[key] = change.build()
+        elif isinstance(place.get(key), dict):
+            _apply(place[key], change.changes)
+        elif any(change.changes.values()):
+            place[key] = _copy_with(change.dictionary, {})
+            _apply(place[key], change.changes)
 
 
-def _count_items(collection: Any) -> int:
-    return len(collection) + sum(len(inner) for _, inner in _list_inner(collection))
-
-
-def _copy(collection: Any, earlier: Any = None) -> Any:
-    """Return a copy of a collection. It reuses an `earlier` one, since which the collection has only grown."""
-    if isinstance(earlier, list):
-        list.extend(earlier, collection[len(earlier) :])
-        return earlier
-    copied = copy(collection)
-    for key, inner in _list_inner(collection):
-        copied[key] = _copy(inner, earlier.get(key) if earlier else None)
+def _copy_with(dictionary: Any, contents: dict[Any, Any]) -> Any:
+    """Return a dictionary of the same class and settings, with other contents."""
+    copied = copy(dictionary)
+    copied.clear()
+    for key, value in contents.items():
+        copied[key] = value
     return copied
 
 
-def _has_grown(collection: Any, earlier: Any) -> bool:
-    """Return whether a collection still has its earlier items. Of a sequence, only both ends are compared."""
-    if type(collection) is not type(earlier) or len(collection) < len(earlier):
-        return False
-    if isinstance(collection, set):
-        return bool(collection >= earlier)
-    if isinstance(collection, dict):
-        has_keys = collection.keys() >= earlier.keys()
-        return has_keys and all(_has_grown(collection[key], inner) for key, inner in _list_inner(earlier))
-    return not earlier or (collection[0] is earlier[0] and collection[len(earlier) - 1] is earlier[-1])
+def _count_all(session: Session) -> int:
+    values = (*_list_info(session).values(), *_list_attributes(session).values())
+    return len(values) + sum(_count_items(value) for value in values if isinstance(value, _COLLECTIONS))
 
 
-def _is_same(collection: Any, earlier: Any) -> bool:
-    if _count_items(collection) != _count_items(earlier) or not _has_grown(collection, earlier):
+def _count_items(collection: Any) -> int:
+    values = islice(collection.values(), _MAX_QUEUES) if isinstance(collection, dict) else ()
+    return len(collection) + sum(len(inner) for inner in values if isinstance(inner, _QUEUES))
+
+
+def _count_objects(items: Iterable[Any]) -> Counter[int]:
+    return Counter(map(id, items))
+
+
+def _includes(queue: Any, items: Any) -> bool:
+    """Return whether a queue still has its earlier items, in any order."""
+    if len(queue) < len(items):
         return False
-    if isinstance(collection, dict):
-        inner = dict(_list_inner(earlier))
-        return all(key in inner or collection[key] is value for key, value in earlier.items())
-    return True
+    if isinstance(queue, set):
+        return queue.issuperset(items)
+    return all(map(is_, queue, items, strict=False)) or _count_objects(queue) >= _count_objects(items)
+
+
+def _is_alike(value: Any, earlier: Any) -> bool:
+    """Return whether `value` can have grown from `earlier`. Zero is where a total starts again."""
+    if isinstance(earlier, (*_COLLECTIONS, tuple)):
+        return type(value) is type(earlier)
+    return may_include(value, earlier) and not (type(value) in (int, float) and value == 0)
+
+
+def _are_identical(first: Collection[Any], second: Collection[Any]) -> bool:
+    if isinstance(first, set):
+        return first == second
+    return len(first) == len(second) and all(map(is_, first, second, strict=True))

@@ -12,7 +12,7 @@ from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetStat
 
 from harness.db.dbapi.drivers import TxStatus, get_status
 from harness.transaction.before_commit import flush_as_commit, flush_inside_wrapper, list_listeners_to_precede_flush
-from harness.transaction.emulation.after_commit import defer_after_commit
+from harness.transaction.emulation.after_commit import defer_after_commit, get_queues
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
 from harness.transaction.emulation.loaded_values import LoadedValues, may_hold_objects
 from harness.transaction.emulation.queued_work import list_queued
@@ -109,8 +109,8 @@ class SessionsObserver(JobObserver):
 
     def note_session(self, session: Session, *, is_new: bool = False) -> None:
         if session in self.sessions:
-            if is_new:  # a `begin()` block rolls back without calling the session
-                _note_rollback(session)
+            if is_new and (queues := get_queues(session)):
+                queues.note_begin(session)
             return
         if not (session in self.given or self._uses_engine(session) or self._is_scoped(session)):
             super().note_session(session, is_new=is_new)
@@ -119,7 +119,7 @@ class SessionsObserver(JobObserver):
         if self._begun_by_jobs:
             self._begun_by_jobs.discard(weakref.ref(session))
         queue = self.transaction.after_commit
-        self.sessions[session] = defer_after_commit(session, queue, self._snapshots, self._before_expiry)
+        self.sessions[session] = defer_after_commit(session, queue, self._snapshots, self._before_expiry, self.report)
         attributes = vars(session)
         for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
             attributes[name] = partial(self._end_session, session, name)
@@ -169,7 +169,8 @@ class SessionsObserver(JobObserver):
         getattr(type(session), method)(session)
         if method == "commit":
             return
-        _note_rollback(session)
+        if queues := get_queues(session):
+            queues.note_rollback(session)
         self._note_ending(session)
         if method in _CLOSINGS and not self.state.privileged:
             self.restore_returned()
@@ -336,11 +337,6 @@ class SessionsObserver(JobObserver):
         self.state.savepoints.resolve_provisional()  # or closing the session would release them
         self.state.savepoints.run()
         super()._keep_locks()
-
-
-def _note_rollback(session: Session) -> None:
-    events: Any = session.dispatch
-    events.after_commit.note_rollback(session)
 
 
 def check_rollback(session: Session) -> None:

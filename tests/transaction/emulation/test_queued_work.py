@@ -146,6 +146,120 @@ def test_listener_gets_the_work_of_each_committed_block(shared_shop, queue, ship
         assert shop.seen == shipped
 
 
+#: Ways to queue the work for one order.
+ADDITIONS = {
+    "appended": lambda info, order: info.setdefault("work", []).append(order),
+    "rebuilt list": lambda info, order: info.update(work=[*info.get("work", []), order]),
+    "rebuilt tuple": lambda info, order: info.update(work=(*info.get("work", ()), order)),
+    "overwritten list": lambda info, order: info.update(work=[order]),
+    "record": lambda info, order: info.update(work={"kind": "mail", "order": order}),
+    "overwritten entry": lambda info, order: info.setdefault("work", {}).update(state=f"paid {order}"),
+}
+DISTINCT_ADDITIONS = {
+    "number": lambda info, order: info.update(work=order),
+    "new entry": lambda info, order: info.setdefault("work", {}).update({order: "paid"}),
+    "rebuilt dictionary": lambda info, order: info.update(work={**info.get("work", {}), order: "paid"}),
+}
+
+
+def empty(session):
+    work = session.info.get("work")
+    work.clear() if isinstance(work, list | dict) else session.info.pop("work", None)
+
+
+def take_back(session):
+    work = session.info["work"]
+    work.popitem() if isinstance(work, dict) else work.pop()
+
+
+def ship_orders(shop, add, orders, *, on_rollback=None, after_rollback=None):
+    """Queue each order's work before its block begins. A negative order is rolled back."""
+
+    def ship(session):
+        work = session.info.get("work", [])
+        items = work.items() if isinstance(work, dict) else work
+        shop.seen.extend([work] if isinstance(work, int) else items)
+        empty(session)
+
+    shop.seen.clear()
+    with shop.Session() as session:
+        event.listen(session, "after_commit", ship)
+        event.listen(session, "after_rollback", on_rollback or id)
+        for order in orders:
+            add(session.info, abs(order))
+            with suppress(KeyError), session.begin():
+                if order < 0:
+                    raise KeyError
+            if order < 0 and after_rollback:
+                after_rollback(session)
+
+
+def assert_ships_alike(shop, *args, **kwargs):
+    ship_orders(shop, *args, **kwargs)
+    plain = list(shop.seen)
+    shop.apply(lambda shop: ship_orders(shop, *args, **kwargs))
+    assert shop.seen == plain != []
+
+
+@pytest.mark.parametrize("orders", [(1, 2, -3, 4), (1, 2, -3), (7, -7, 7, 7)], ids=str)
+@pytest.mark.parametrize("on_rollback", [None, empty])
+@pytest.mark.parametrize("how", ADDITIONS)
+def test_listener_gets_each_committed_order_once(shared_shop, how, on_rollback, orders):
+    assert_ships_alike(shared_shop, ADDITIONS[how], orders, on_rollback=on_rollback)
+
+
+@pytest.mark.parametrize("on_rollback", [None, empty])
+@pytest.mark.parametrize("how", DISTINCT_ADDITIONS)
+def test_listener_gets_each_distinct_order_once(shared_shop, how, on_rollback):
+    assert_ships_alike(shared_shop, DISTINCT_ADDITIONS[how], (1, 2, -3, 4, -5), on_rollback=on_rollback)
+
+
+@pytest.mark.parametrize("who", ["on_rollback", "after_rollback"])
+@pytest.mark.parametrize("how", ["appended", "rebuilt list", "new entry", "rebuilt dictionary"])
+def test_item_that_is_taken_back_leaves_the_committed_ones(shared_shop, how, who):
+    assert_ships_alike(shared_shop, (ADDITIONS | DISTINCT_ADDITIONS)[how], (1, 2, -3, 4), **{who: take_back})
+
+
+def test_queue_that_the_handler_refills_with_equal_items_is_refused(shared_shop):
+    add = ADDITIONS["appended"]
+    with pytest.raises(TransactionRefused, match=r"queue 'work'.* Empty the queue in an after_rollback listener"):
+        shared_shop.apply(lambda shop: ship_orders(shop, add, (7, -7, 7), after_rollback=empty))
+    assert_ships_alike(shared_shop, add, (7, -8, 9), after_rollback=empty)
+
+
+@pytest.mark.parametrize("is_overwritten", [False, True])
+def test_listener_that_is_added_with_its_queue_gets_all_or_fails(shared_shop, caplog, is_overwritten):
+    def body(shop):
+        with shop.Session() as session:
+            for order, state in (1, "paid"), (1 if is_overwritten else 2, "shipped"):
+                if "work" not in session.info:
+                    event.listen(session, "after_commit", lambda _: shop.seen.append(_.info.pop("work")), once=True)
+                session.info.setdefault("work", {})[order] = state
+                session.commit()
+
+    shared_shop.seen.clear()
+    shared_shop.apply(body)
+    assert shared_shop.seen == [{1: "paid"} if is_overwritten else {1: "paid", 2: "shipped"}]
+    assert ("raised UnreadWork" in caplog.text) == is_overwritten
+
+
+def test_entries_that_no_listener_takes_are_shown_as_committed_and_then_kept(shared_shop):
+    session, request = shared_shop.Session(), {"tenant": "acme"}
+
+    def body(shop):
+        event.listen(session, "after_commit", lambda _: shop.seen.append(dict(session.info["request"])))
+        session.info.update(request=request, user=1)
+        for request["user"] in "ann", "bob":
+            session.commit()
+        session.info["user"] = 2
+
+    shared_shop.seen.clear()
+    shared_shop.apply(body)
+    assert shared_shop.seen == [{"tenant": "acme", "user": "ann"}, {"tenant": "acme", "user": "bob"}]
+    assert (session.info["request"], session.info["user"]) == (request, 2)
+    assert {type(key) for key in session.info if isinstance(key, str)} == {str}
+
+
 def test_running_total_is_shown_once_without_the_part_that_was_rolled_back(shared_shop):
     def body(shop):
         with shop.Session() as session:
