@@ -28,6 +28,8 @@ _MUTABLE_DICTIONARIES = (dict, defaultdict, OrderedDict, Counter)
 #: The number of a dictionary's first values that may be queues of their own.
 _MAX_QUEUES = 100
 _ABSENT = object()
+#: The mark of every session that has commit listeners, even if only those of its class.
+HAS_LISTENERS = object()
 
 #: What the listeners of one commit are shown in a dictionary, by key. None removes the entry.
 type _Changes = dict[Any, _Entry | _Update | None]
@@ -300,7 +302,7 @@ def list_queued(session: Session, *, with_values: bool) -> set[object]:
     own = (*after.listeners, *before.listeners)
     if all(map(is_ours, (*own, *after.parent_listeners, *before.parent_listeners))):
         return set()
-    marks: set[object] = {id(listener) for listener in own if not is_ours(listener)}
+    marks: set[object] = {HAS_LISTENERS, *(id(listener) for listener in own if not is_ours(listener))}
     for key, value in (*_list_info(session).items(), *_list_attributes(session).items()):
         if not isinstance(value, _COLLECTIONS):
             marks.update([(key, id(value))] if with_values else [])

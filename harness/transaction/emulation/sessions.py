@@ -15,7 +15,7 @@ from harness.transaction.before_commit import flush_as_commit, flush_inside_wrap
 from harness.transaction.emulation.after_commit import defer_after_commit, get_queues
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
 from harness.transaction.emulation.loaded_values import LoadedValues, may_hold_objects
-from harness.transaction.emulation.queued_work import list_queued
+from harness.transaction.emulation.queued_work import HAS_LISTENERS, list_queued
 from harness.transaction.guesses import note_transaction_use
 from harness.transaction.misuse.routed_writes import list_connections
 from harness.transaction.observer import JobObserver
@@ -285,6 +285,8 @@ class SessionsObserver(JobObserver):
             if session.in_transaction():
                 continue
             queued = list_queued(session, with_values=session not in self._ended)
+            if queued and not (self.transaction.injected and session in self.given):
+                queued.remove(HAS_LISTENERS)  # a plain task commits the job's own session, but need not commit others
             if queued and queued.difference(self._queued.get(session, ())):
                 session.begin()
 

@@ -54,6 +54,29 @@ def test_work_on_the_scoped_session_of_a_job_without_a_session_is_done(make_shop
     assert shop.seen == ["last"]
 
 
+@pytest.mark.parametrize("defer_commits", [False, True])
+def test_unused_session_of_a_job_calls_the_listeners_of_its_class(make_shop, defer_commits):
+    shop = make_shop()
+    for name in "before_commit", "after_commit":
+        event.listen(shop.Session, name, lambda _, name=name: shop.seen.append(name))
+    with shop.Session() as session:
+        session.commit()
+    plain, shop.seen = shop.seen, []
+
+    def run(session: orm.Session):
+        pass
+
+    shop.harness.job(name=uuid4().hex, shared=False, defer_commits=defer_commits)(run).apply(throw=True)
+    assert shop.seen == plain == ["before_commit", "after_commit"]
+
+
+def test_job_without_a_session_calls_no_listener_of_an_unused_one(make_shop):
+    shop = make_shop()
+    event.listen(shop.Session, "after_commit", lambda _: shop.seen.append("called"))
+    shop.apply(lambda shop: shop.scoped(), defer_commits=False)
+    assert shop.seen == []
+
+
 def test_listener_is_not_called_again_after_the_last_checkpoint(make_shop):
     shop = make_shop()
 
