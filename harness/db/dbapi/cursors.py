@@ -209,8 +209,13 @@ def guard_cursor_class(base: Any) -> Any:
 class CursorProxy:
     """A guarded cursor of psycopg 3 or of SQLAlchemy's asyncio adapters."""
 
+    #: Whether another proxy wraps this one. Only the outermost knows whose statement it is.
+    _is_inner = False
+
     def __init__(self, cursor: Any, connection: CursorOwner) -> None:
         vars(self).update(_wrapped=cursor, connection=connection)
+        if type(cursor) is CursorProxy:
+            cursor.__dict__["_is_inner"] = True
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._wrapped, name)
@@ -246,7 +251,8 @@ class CursorProxy:
 
     def execute(self, query: Any, *args: Any, **kwargs: Any) -> Self:
         self._send("execute", query, *args, **kwargs)
-        if not self.connection.guard.active:  # the harness's own statements are written for both drivers
+        # The harness's own statements are written for both drivers.
+        if not (self._is_inner or self.connection.guard.active):
             batching.skip_to_last_result(self._wrapped)
         return self
 

@@ -42,9 +42,13 @@ def url(servers):
     servers.databases().drop(made)
 
 
-@pytest.fixture(params=["sessions", "database_url"])
+@pytest.fixture(
+    params=[("sessions", False), ("database_url", False), ("database_url", True)],
+    ids=["sessions", "database_url", "defer_commits"],
+)
 def run_twice(request, url):
     """Return the results of a function of a cursor, with the driver's own and in a job."""
+    setting, defer_commits = request.param
 
     def run(driver, program):
         engine = create_engine(url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
@@ -55,9 +59,9 @@ def run_twice(request, url):
             with closing(session.connection().connection.cursor()) as cursor:
                 results.append(program(cursor))
 
-        source = engine if request.param == "sessions" else engine.url.render_as_string(hide_password=False)
-        with closing(Harness(Celery(broker="memory://", set_as_current=False), **{request.param: source})) as harness:
-            harness.job(name=uuid4().hex, shared=False)(handler).apply(throw=True)
+        source = engine if setting == "sessions" else engine.url.render_as_string(hide_password=False)
+        with closing(Harness(Celery(broker="memory://", set_as_current=False), **{setting: source})) as harness:
+            harness.job(name=uuid4().hex, shared=False, defer_commits=defer_commits)(handler).apply(throw=True)
         return results
 
     return run
