@@ -160,7 +160,7 @@ def bundle(app, harness, monkeypatch):
     """Return a bundle whose `run(keys)` has this thread run a job of the task `work` for each key."""
     monkeypatch.setattr(child_bundles, "START_WINDOW", 3600.0)
     monkeypatch.setattr(child_bundles, "QUOTA", SimpleNamespace(remaining=100))
-    monkeypatch.setattr("harness.worker.pool.child.current_app", SimpleNamespace(_get_current_object=lambda: app))
+    monkeypatch.setattr("harness.worker.pool.child.get_current_app", lambda: app)
     app.conf.task_ignore_result = True
     map_progress_memory()
     made = Bundle(MagicMock(running=set(), consumer=MagicMock(app=app)), BundleKey(1, 1, None))

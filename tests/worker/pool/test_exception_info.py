@@ -1,7 +1,6 @@
 """A failure's traceback is formatted for any hook, receiver or log filter, even if that is its only reader."""
 
 import logging
-from types import SimpleNamespace
 
 import pytest
 from celery import Celery, Task, signals
@@ -22,7 +21,7 @@ def fail(servers, monkeypatch, caplog):
     """Return a function that delivers a job which raises the given error."""
     app = Celery("einfo", broker="memory://", set_as_current=False)
     harness = Harness(app, database_url=servers.databases().make())
-    monkeypatch.setattr(child, "current_app", SimpleNamespace(_get_current_object=lambda: app))
+    monkeypatch.setattr(child, "get_current_app", lambda: app)
     monkeypatch.setattr(TRACER_LOG, "filters", [])
     caplog.set_level(logging.INFO, TRACER_LOG.name)
     monkeypatch.setattr(signals.task_failure, "receivers", [])

@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -181,7 +180,7 @@ def test_database_outage_is_not_reported_as_failure(monkeypatch: pytest.MonkeyPa
     app.finalize()
     for name in ("on_failure", "on_retry", "after_return"):
         monkeypatch.setattr(type(app.tasks["books"]), name, lambda *args, name=name: calls.append(name))
-    monkeypatch.setattr(child, "current_app", SimpleNamespace(_get_current_object=lambda: app))
+    monkeypatch.setattr(child, "get_current_app", lambda: app)
     headers = {"task": "books", "id": "j", "lang": "py"}
     message = Message(body(), "application/json", "utf-8", headers, {}, "q")
     reply = child.trace_job("books", "j", dict(headers, delivery_info={}), BrokerMessage(message, False), None)[1]
