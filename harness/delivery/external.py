@@ -25,10 +25,12 @@ from harness.delivery.claims import ClaimedAttempt, as_unknown
 from harness.delivery.context import Context, Failed, HandlerCall, Held, Result, Rollback
 from harness.delivery.job import Job, build_job
 from harness.delivery.protocol import take_claim
-from harness.delivery.types import Claim
+from harness.delivery.types import MAX_TIMEOUT_MS, Claim
 from harness.failures.failure import Failure, Kind, classify
 from harness.outcomes.outcome import Outcome
 from harness.store.fence import FenceState
+from harness.transaction.error_kinds import classify_error
+from harness.transaction.handler import call_handler
 from harness.transaction.types import Committed
 
 log = logging.getLogger("harness")
@@ -93,7 +95,16 @@ class ExternalAttempt(ClaimedAttempt):
         if self.context.leases:
             self.transaction.guard.tripwire.companions = (self.context.store.holders.build_pin(self.context.claim),)
         # No transaction stays open during the external call unless the handler begins one.
-        self.transaction.guard.pending.append(partial(self.transaction.limit_idle_time, self.limit + self.margin))
+        self.transaction.guard.pending.append(self._limit_idle_time)
+
+    def _limit_idle_time(self) -> None:
+        """Set `idle_in_transaction_session_timeout` for the transaction, and have it end if this process dies."""
+        timeout = int(min((self.limit + self.margin) * 1000, MAX_TIMEOUT_MS))
+        raw = self.transaction.raw
+        self.transaction.session.connection()
+        raw.watch(partial(raw.run, f"SET LOCAL idle_in_transaction_session_timeout = {timeout}"))
+        # Otherwise a statement that hangs would outlive its process, and keep the job's leases pinned.
+        raw.watch(partial(raw.run, "SET LOCAL client_connection_check_interval = 2000"))
 
     def execute(self) -> Result | None:
         self._called = True
@@ -102,7 +113,7 @@ class ExternalAttempt(ClaimedAttempt):
         alarm = kill_self_after(self.limit + self.margin / 2) if self._is_supervised else nullcontext()
         try:
             with alarm:
-                self.transaction.call(self._invoke, build_job(self.context.delivery, self.row))
+                call_handler(self.transaction, self._invoke, build_job(self.context.delivery, self.row))
         except BaseException as error:
             if self.call.interrupts(error):
                 raise
@@ -116,7 +127,7 @@ class ExternalAttempt(ClaimedAttempt):
 
     def _classify(self, error: BaseException) -> Failure:
         """Classify the handler's error. After a database failure, the external call may or may not have been made."""
-        kind = self.transaction.classify(error)
+        kind = classify_error(self.transaction, error)
         if classify(error).kind is Kind.transient and not self.call.is_stopped:
             if kind is ErrorKind.DISCONNECTED:
                 return _outcome_lost("its connection to PostgreSQL broke in the handler", error)
@@ -144,7 +155,7 @@ class ExternalAttempt(ClaimedAttempt):
                 failpoint("done committed", self.key.job_id)
                 return self.complete()
             error = committed.error
-        lost = transaction.classify(error) is ErrorKind.DISCONNECTED
+        lost = classify_error(transaction, error) is ErrorKind.DISCONNECTED
         if wrote:  # if the commit did take place, recording the failure finds the job done
             problem = "the handler's writes were lost with its connection"
             return self._fail(_outcome_lost(problem, error) if lost else _commit_failed(error))

@@ -7,8 +7,9 @@ from harness.core.errors import Cancelled, OutcomeUnknown, TransactionRefused
 from harness.core.text import safe_str, type_name
 from harness.delivery.types import External
 from harness.transaction.changes import WrappedCall
-from harness.transaction.observer import has_written_in_function
+from harness.transaction.misuse.detector import get_detector
 from harness.transaction.transaction import JobTransaction
+from harness.transaction.writes import list_unflushed
 
 _CAUGHT = (
     "A decorator or base class caught this error after the handler had written, so the attempt is rolled back. To go "
@@ -27,16 +28,16 @@ def follow_call(transaction: JobTransaction) -> Iterator[None]:
     """Record what the block writes, and keep that record if it raises."""
     changes = transaction.changes
     changes.forget_errors()
-    call = WrappedCall(transaction.list_unflushed())
+    call = WrappedCall(list_unflushed(transaction))
     statements = transaction.guard.seen.statements
     changes.calls.append(call)
     try:
         yield
     except BaseException as error:  # a timeout arrives as a cancellation
         may_query = not isinstance(error, _EXITS) and transaction.guard.seen.statements > statements
-        if may_query and has_written_in_function(transaction):
+        if may_query and get_detector(transaction).inspector.has_written_in_function():
             changes.note_write()
-        call.left = transaction.list_unflushed() - call.found
+        call.left = list_unflushed(transaction) - call.found
         call.error = error
         raise
     finally:
@@ -49,7 +50,7 @@ def find_caught_error(transaction: JobTransaction) -> BaseException | None:
     calls = transaction.changes.calls
     for call in [call for call in calls if call.error is not None]:
         calls.remove(call)
-        if call.error and (call.first_write is not None or call.left & transaction.list_unflushed()):
+        if call.error and (call.first_write is not None or call.left & list_unflushed(transaction)):
             error = _as_failure(call.error)
             if _CAUGHT not in getattr(error, "__notes__", ()):
                 error.add_note(_CAUGHT)

@@ -11,6 +11,8 @@ from harness.core.errors import ConfigError
 from harness.db.database import Database
 from harness.db.pooling.idle import IdleCloser
 from harness.transaction.misuse.bypass import watch_for_bypass
+from harness.transaction.misuse.detector import get_detector
+from harness.transaction.misuse.other_sessions import THIS_THREAD
 from harness.transaction.sqlalchemy.app_sessions import AppSessions, SessionSource
 from harness.transaction.sqlalchemy.engine_adapter import EngineTransaction
 from harness.transaction.sqlalchemy.sessions_adapter import SessionsTransaction, intercept_checkouts
@@ -84,18 +86,23 @@ class Adapters:
     ) -> JobTransaction:
         """Return the transaction for one attempt. `is_async` specifies whether the handler is an `async def`."""
         watch_for_bypass()
+        transaction: JobTransaction
+        source = self.sessions.resolve() if self.sessions and self.django_alias is None else None
         if self.django_alias is not None:
             from harness.transaction.django.adapter import DjangoTransaction
 
-            return DjangoTransaction(self.django_alias, database, options)
-        source = self.sessions.resolve() if self.sessions else None
-        if source is not None and not source.bind.dialect.is_async:
-            return SessionsTransaction(source, database, options)
-        if source is not None and is_async:
-            return AsyncTransaction(source, database, options)
-        if options.defer_commits:
-            return SessionsTransaction(self._get_own_source(database), database, options)
-        return EngineTransaction(database, options)
+            transaction = DjangoTransaction(self.django_alias, database, options)
+        elif source is not None and not source.bind.dialect.is_async:
+            transaction = SessionsTransaction(source, database, options)
+        elif source is not None and is_async:
+            transaction = AsyncTransaction(source, database, options)
+        elif options.defer_commits:
+            transaction = SessionsTransaction(self._get_own_source(database), database, options)
+        else:
+            transaction = EngineTransaction(database, options)
+        if THIS_THREAD.left_open:
+            get_detector(transaction)  # which takes over the sessions that an earlier job has left open
+        return transaction
 
     def _get_own_source(self, database: Database) -> SessionSource:
         """Return sessions on a separate pool, so that the harness's own transactions do not join the job's."""

@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from harness.db.listeners import add_listener
-from harness.transaction.other_sessions import has_changes
+from harness.transaction.unflushed import has_changes
 
 Listener = Callable[[Session], object]
 #: As in SQLAlchemy, whose commit then raises an error.

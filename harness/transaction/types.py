@@ -1,4 +1,4 @@
-"""The options, results and observer of a `JobTransaction`."""
+"""The options and results of a `JobTransaction`, and the interfaces of the objects that follow it."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -66,17 +66,27 @@ class ReturnedObjects(Protocol):
         """Within the block, leave them as a plain task's commit would."""
 
 
+class CoroutineLimit(Protocol):
+    """The soft time limit of an async handler."""
+
+    def raise_swallowed(self) -> None:
+        """Raise a limit that has expired, but whose cancellation has not ended the handler."""
+
+
 class TransactionObserver(Protocol):
-    """Follows a transaction, to emulate the handler's own commits and to detect misuse. It may fail the job."""
+    """Follows a transaction, to emulate the handler's own commits. It may fail the job. See `emulation`."""
 
     def before_statement(self, sql: str, traits: Traits) -> None:
         """A statement of the application has passed the guard."""
 
-    def note_session(self, session: Session, *, is_new: bool = False) -> None:
-        """The handler is using a session of its own. `is_new`: it has just begun the session's transaction."""
+    def adopt_session(self, session: Session, *, is_new: bool = False) -> bool:
+        """The handler uses a session, whose transaction `is_new` or not. Return whether the job commits it."""
 
-    def inherit_session(self, session: Session) -> None:
-        """An earlier job has left this session open and without changes, so the handler may use it unannounced."""
+    def owns_session(self, session: Session) -> bool:
+        """Return whether a session is already known to belong to the job."""
+
+    def check_rollback(self, session: Session) -> None:
+        """A session has rolled back, but still has its changes."""
 
     def defer_after_commit(self, session: Session) -> Callable[[], None]:
         """Queue a session's `after_commit` listeners for the job's commit. Return a function that undoes this."""
@@ -90,6 +100,35 @@ class TransactionObserver(Protocol):
     def settle(self, *, implicit: bool) -> None:
         """Commit the application's open sessions into the job. `implicit`: the handler has not asked for it."""
 
+    def after_pause(self) -> None:
+        """The writes so far are verified, and the handler continues after their commit."""
+
+    def before_commit(self) -> None: ...
+
+    def before_callbacks(self) -> None: ...
+
+    def before_rollback(self) -> None: ...
+
+    def after_transaction(self) -> None:
+        """`commit` or `rollback` is about to return."""
+
+
+class TransactionDetector(Protocol):
+    """Follows a transaction, to fail a job for the work that its handler does elsewhere. See `misuse`."""
+
+    @property
+    def is_job_over(self) -> bool:
+        """Whether the job has told its child processes that it has ended."""
+
+    def after_open(self) -> None:
+        """The job has its connection, and has yet to use it."""
+
+    def before_write(self) -> None:
+        """A write of the application has passed the guard."""
+
+    def finish(self) -> None:
+        """The handler's changes are flushed. Its decorators and base class may still be running."""
+
     def verify(self) -> None:
         """Raise TransactionRefused, or give the guard a violation, if the writes must not be committed."""
 
@@ -99,15 +138,11 @@ class TransactionObserver(Protocol):
     def after_handler(self) -> None:
         """The handler has returned, and its writes are verified."""
 
-    def before_commit(self, *, completes: bool) -> None:
-        """A COMMIT is about to be sent. If it `completes` the job, no retry follows it."""
+    def before_completion(self) -> None:
+        """The COMMIT that completes the job is about to be sent."""
 
-    def before_callbacks(self) -> None: ...
-
-    def before_rollback(self) -> None: ...
-
-    def after_transaction(self) -> None:
-        """`commit` or `rollback` is about to return."""
+    def after_failed_completion(self) -> None:
+        """That COMMIT was not confirmed, so a retry may follow."""
 
     def close(self) -> None:
         """The job has ended."""

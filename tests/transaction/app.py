@@ -183,7 +183,7 @@ async def times_out_in_checkpoint(db, job):
 
 @scenario(policy=quickly(1))
 async def times_out_in_callback(db, job):
-    current_transaction().after_commit.append(Mock(side_effect=SoftTimeLimitExceeded))
+    current_transaction().callbacks.queue.append(Mock(side_effect=SoftTimeLimitExceeded))
     await db.add("a")
     try:
         await settle(job.checkpoint(1))

@@ -29,6 +29,8 @@ from harness.delivery.job import Job, build_job
 from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.outcomes.outcome import Times
 from harness.store.store import Store
+from harness.transaction.error_kinds import classify_error
+from harness.transaction.handler import call_shared_handler
 from harness.transaction.types import Committed, TransactionOptions
 
 log = logging.getLogger("harness")
@@ -173,7 +175,7 @@ class SharedAttempt:
             self._reach("after_fence", positions)
             try:
                 handler = callbacks.batch(positions) if callbacks.batch else member.handler
-                self.transaction.call_shared(handler, build_job(member.delivery, None))
+                call_shared_handler(self.transaction, handler, build_job(member.delivery, None))
             except BaseException as error:
                 if callbacks.interrupts(error):
                     raise
@@ -223,7 +225,7 @@ class SharedAttempt:
         return replace(self.context, delivery=delivery, payload=None)
 
     def _is_contended(self, error: BaseException) -> bool:
-        return self.transaction.classify(error) in (ErrorKind.LOCK_TIMEOUT, ErrorKind.RETRYABLE)
+        return classify_error(self.transaction, error) in (ErrorKind.LOCK_TIMEOUT, ErrorKind.RETRYABLE)
 
     def _reach(self, point: str, positions: list[int]) -> None:
         for position in positions:

@@ -217,7 +217,7 @@ def _bind_batch(jobs: Sequence[_SharedJob]) -> Handler:
 def _handler_context(task: JobTask, request: Mapping[str, Any]) -> AbstractContextManager[None]:
     """Return the task context for a handler, and arrange for its after-commit callbacks to run in it too."""
     if transaction := CURRENT.get():
-        transaction.wrap_callback = _task_context(task, request)  # a context manager is also a decorator
+        transaction.callbacks.wrap = _task_context(task, request)  # a context manager is also a decorator
     return _task_context(task, request)
 
 

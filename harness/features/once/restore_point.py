@@ -18,7 +18,7 @@ from harness.features.once.origins import find_foreign_origin, list_open_session
 from harness.transaction.before_commit import is_ours
 from harness.transaction.misuse.probes import has_transaction_id
 from harness.transaction.misuse.routed_writes import list_connections
-from harness.transaction.other_sessions import has_changes
+from harness.transaction.unflushed import has_changes
 
 
 def create_restore_point(owner: Session | Connection, connection: Connection, task_id: str) -> RestorePoint:

@@ -11,8 +11,8 @@ from harness.canvas.later_steps import GeneratedId
 from harness.jobs.invocation import CURRENT_INVOCATION
 from harness.jobs.send.sending import is_redirected, sends_on_commit
 from harness.runtime import is_job
+from harness.transaction.misuse.detector import get_detector
 from harness.transaction.misuse.threads import find_thread_context
-from harness.transaction.observer import get_observer
 from harness.transaction.transaction import CURRENT, find_parent_transaction
 
 #: In a child process, what `may_send_at_once` returned when its parent handed the work over.
@@ -46,7 +46,7 @@ def check_outside_send(app: Celery, name: str, options: Mapping[str, Any]) -> No
     if is_captured or may_send_at_once(thread, app):
         return
     if not _is_deduplicated(app._tasks.get(name) or own_app._tasks.get(name), options, is_own_app=app is own_app):
-        get_observer(transaction).reject(_PROBLEM.format(name, *place))
+        get_detector(transaction).reporter.reject(_PROBLEM.format(name, *place))
 
 
 def may_send_at_once(thread: Context | None, app: Celery | None = None) -> bool:

@@ -194,7 +194,7 @@ def _build_sink(harness: Runtime, session: Any) -> Sink:
 def _send_in_job(harness: Runtime, transaction: JobTransaction, captured: Captured) -> None:
     transaction.changes.note_sends([captured.message.headers.get("id")])
     if captured.other_broker is not None:
-        transaction.after_commit.append(captured.publish_to_other_broker)
+        transaction.callbacks.queue.append(captured.publish_to_other_broker)
         transaction.note_callback()
         return
     write = partial(run_steps, harness, transaction.session, _insert(harness, captured), autoflush=False)

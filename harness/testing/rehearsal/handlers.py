@@ -91,7 +91,7 @@ class Handlers:
     def _commit_job(self, commit: Callable[..., Any], transaction: JobTransaction, /, **options: Any) -> Any:
         if (call := RehearsedCall.latest) is not None and call.transaction is transaction:
             # First among the callbacks, because a kill just after the commit loses the application's.
-            transaction.after_commit.insert(0, call.before_commit())
+            transaction.callbacks.queue.insert(0, call.before_commit())
         return commit(transaction, **options)
 
     def _note_failpoint(self, watcher: Callable[[str, str], None], point: str, job_id: str) -> None:

@@ -1,1 +1,1 @@
-"""Flush the session of an `async def` handler. Its soft time limit and its asyncio tasks are in `guesses`."""
+"""Facts about an async handler's asyncio tasks. What is inferred from them is in `guesses`."""

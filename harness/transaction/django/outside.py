@@ -13,6 +13,7 @@ from harness.db.dbapi.cursors import get_text
 from harness.db.statements import Traits, inspect_sql, mentions
 from harness.transaction.emulation.atomic_blocks import DjangoObserver
 from harness.transaction.emulation.local_settings import apply_locally, find_changes, read_values
+from harness.transaction.misuse.detector import get_detector
 from harness.transaction.misuse.other_connection import MANY, OtherConnection
 from harness.transaction.misuse.probes import has_transaction_id
 
@@ -33,6 +34,7 @@ class OutsideConnection:
     def __init__(self, observer: DjangoObserver, job_wrapper: Any) -> None:
         self._observer = observer
         self._transaction = observer.transaction
+        self._detector = get_detector(observer.transaction)
         self._job_wrapper = job_wrapper
         self.wrapper = connections.create_connection(job_wrapper.alias)
         self.wrapper.execute_wrappers.append(self._execute)
@@ -66,7 +68,7 @@ class OutsideConnection:
         context["cursor"].cursor.close()
         context["cursor"].cursor = self._job_wrapper.create_cursor()
         if traits.writes:
-            self._observer.warn(_JOINED)
+            self._detector.reporter.warn(_JOINED)
             self.unconfirmed += 1
             self.wrapper.on_commit(self._confirm)
         return self._transaction.send(text, params, send)
@@ -85,14 +87,14 @@ class OutsideConnection:
             yield
 
     def _needs_job(self, sql: str, traits: Traits, parameters: Any) -> bool:
-        inspector = self._observer.inspector
+        inspector = self._detector.inspector
         if not traits.touches_rows:  # the job's connection sees both sets of writes, once those here are committed
             is_stale = any(mentions(sql, table) for table in inspector.find_written_tables() or ())
             return is_stale and not has_transaction_id(self._run)
         locks = inspector.read_locks()
         tables = locks.written | locks.row_locked
         is_used = parameters is not MANY and any(mentions(sql, table) for table in tables)
-        other = OtherConnection(self._observer, self.wrapper.connection, "")
+        other = OtherConnection(self._detector, self.wrapper.connection, "")
         return bool(tables) and other.needs_job_rows(sql, parameters, uses_written_table=is_used)
 
     def _confirm(self) -> None:

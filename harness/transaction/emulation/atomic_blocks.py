@@ -7,9 +7,9 @@ from harness.db.dbapi.drivers import TxStatus, get_status
 from harness.db.statements import Traits
 from harness.transaction.emulation.block_callbacks import BlockCallback, commit_callbacks
 from harness.transaction.emulation.local_settings import SettingsScope, SettingsSwitcher, find_changes
+from harness.transaction.emulation.observer import JobObserver
 from harness.transaction.emulation.session_state import TenantSettings
 from harness.transaction.guesses import Compared, Recorded, Snapshot
-from harness.transaction.observer import JobObserver
 from harness.transaction.transaction import JobTransaction
 
 
@@ -30,7 +30,6 @@ class DjangoObserver(JobObserver):
         super().before_statement(sql, traits)
 
     def after_pause(self) -> None:
-        super().after_pause()
         self._recorded = Recorded()
         self._settings.switch(self._scope)
         self._settings = SettingsSwitcher(self.transaction.raw.run)

@@ -16,8 +16,8 @@ from typing import Any
 from sqlalchemy.util import await_only
 
 from harness.db.statements import Traits
+from harness.transaction.emulation.observer import JobObserver
 from harness.transaction.misuse.probes import read_advisory_locks
-from harness.transaction.observer import JobObserver
 
 #: Seconds to wait for a holder that sends nothing. It may be waiting in turn.
 MAX_IDLE = 30.0

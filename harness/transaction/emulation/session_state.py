@@ -1,7 +1,6 @@
 """Locks, temporary tables and settings that a task expects to end with its own commit or connection."""
 
 import re
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -43,29 +42,6 @@ class KeptLocks:
         calls, self._calls = self._calls, set()
         for call in calls:
             run(f"SELECT pg_try_advisory_xact_lock{call}, pg_advisory_unlock{call}")
-
-
-class ForeignLocks:
-    """Advisory locks on other connections, which end with a transaction or a connection that is not the job's."""
-
-    def __init__(self) -> None:
-        #: For the line that took each lock, a function that returns whether it is still held.
-        self._held: dict[str, Callable[[], bool]] = {}
-        #: The locks under which the handler has written since the last commit.
-        self._guarding: dict[str, Callable[[], bool]] = {}
-
-    def add(self, where: str, is_held: Callable[[], bool]) -> None:
-        self._held[where] = is_held
-
-    def note_write(self) -> None:
-        if self._held:
-            self._held = {where: is_held for where, is_held in self._held.items() if is_held()}
-            self._guarding |= self._held
-
-    def find_released(self) -> str | None:
-        """Return the line that took a lock which has ended before the commit of the writes that it guarded."""
-        guarding, self._guarding = self._guarding, {}
-        return next((where for where, is_held in guarding.items() if not is_held()), None) if guarding else None
 
 
 class TempTables:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
 from harness.db.dbapi.drivers import TxStatus, get_status
@@ -15,13 +15,15 @@ from harness.transaction.before_commit import flush_as_commit, flush_inside_wrap
 from harness.transaction.emulation.after_commit import defer_after_commit, get_queues
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
 from harness.transaction.emulation.loaded_values import LoadedValues, may_hold_objects
+from harness.transaction.emulation.observer import JobObserver
 from harness.transaction.emulation.queued_work import HAS_LISTENERS, list_queued
 from harness.transaction.guesses import note_transaction_use
+from harness.transaction.misuse.detector import get_detector
 from harness.transaction.misuse.routed_writes import list_connections
-from harness.transaction.observer import JobObserver
-from harness.transaction.other_sessions import has_changes, list_changes
 from harness.transaction.proxy import new_savepoint_name
-from harness.transaction.transaction import JobTransaction, current_transaction
+from harness.transaction.transaction import JobTransaction
+from harness.transaction.unflushed import has_changes, list_changes
+from harness.transaction.writes import note_reply
 
 _CLOSINGS = ("close", "reset", "invalidate")
 _ENDINGS = ("commit", "rollback", *_CLOSINGS)
@@ -71,7 +73,7 @@ class SessionsObserver(JobObserver):
     def join(self, pool: Pool) -> PoolProxiedConnection:
         """Return a view of the job's connection, and run the pool's `checkout` listeners for it."""
         joined = JoinedProxy(self.state, autocommit=self._autocommit)
-        joined.on_reply = self.transaction.note_reply
+        joined.on_reply = partial(note_reply, self.transaction)
         pooled = joined.checkout(self.transaction.engine)
         if self._pooled is not None:
             pooled.info.update(self._pooled.info)
@@ -107,26 +109,24 @@ class SessionsObserver(JobObserver):
                 state.settings.invalidate()
         return True
 
-    def note_session(self, session: Session, *, is_new: bool = False) -> None:
+    def adopt_session(self, session: Session, *, is_new: bool = False) -> bool:
         if session in self.sessions:
             if is_new and (queues := get_queues(session)):
                 queues.note_begin(session)
-            return
+            return True
         if not (session in self.given or self._uses_engine(session) or self._is_scoped(session)):
-            super().note_session(session, is_new=is_new)
-            return
-        self._foreign_sessions.pop(session, None)
-        if self._begun_by_jobs:
-            self._begun_by_jobs.discard(weakref.ref(session))
-        queue = self.transaction.after_commit
+            return False
+        if self.transaction.detector:
+            get_detector(self.transaction).other_sessions.remove(session)
+        queue = self.transaction.callbacks.queue
         self.sessions[session] = defer_after_commit(session, queue, self._snapshots, self._before_expiry, self.report)
         attributes = vars(session)
         for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
             attributes[name] = partial(self._end_session, session, name)
+        return True
 
-    def note_object(self, session: Session, state: InstanceState[Any]) -> None:
-        if not (session in self.sessions or session in self.given):
-            super().note_object(session, state)
+    def owns_session(self, session: Session) -> bool:
+        return session in self.sessions or session in self.given
 
     def _uses_engine(self, session: Session) -> bool:
         by_mapper = getattr(session, "binds", vars(session).get("_Session__binds", {}))
@@ -147,10 +147,7 @@ class SessionsObserver(JobObserver):
         """Take over the given sessions that were first used where the job could not see it, as in a thread."""
         for session in self.given:
             if session not in self.sessions and session.in_transaction():
-                self.note_session(session)
-
-    def _list_job_sessions(self) -> list[Session]:
-        return [*self.sessions, *self.given]
+                self.adopt_session(session)
 
     def _end_session(self, session: Session, method: str) -> None:
         if not self.state.privileged:
@@ -177,6 +174,8 @@ class SessionsObserver(JobObserver):
 
     def check_rollback(self, session: Session) -> None:
         """Check a rollback of any spelling, while the session still has its changes. A failed flush raises instead."""
+        if session not in self.sessions:
+            return
         is_whole = not (session.in_nested_transaction() or session._flushing)
         if is_whole and not (self.options.defer_commits or self.state.privileged) and self._drops_changes(session):
             self.report(_DROPPED)
@@ -262,8 +261,6 @@ class SessionsObserver(JobObserver):
             self._left_open.update(filter(self._has_written, self.sessions))
         if not self.options.defer_commits:  # otherwise a base class may still commit or roll back
             self.settle(implicit=False)
-        if self._foreign_sessions or self._begun_by_jobs:
-            super().finish()
 
     def forget_queued(self) -> None:
         """Record that the listeners of the job's commit have run, so that only later work needs another call."""
@@ -326,26 +323,15 @@ class SessionsObserver(JobObserver):
         return any(not (c.invalidated or c.closed) and c.connection.dbapi_connection in self.state.dirty for c in used)
 
     def after_pause(self) -> None:
-        super().after_pause()
         self.state.settings.switch(None)
 
     def after_transaction(self) -> None:
         self.state.restart()
 
-    def _has_unflushed_changes(self) -> bool:
-        return any(map(has_changes, self.sessions))
-
     def _keep_locks(self) -> None:
         self.state.savepoints.resolve_provisional()  # or closing the session would release them
         self.state.savepoints.run()
         super()._keep_locks()
-
-
-def check_rollback(session: Session) -> None:
-    """Listen to the `after_rollback` event of all sessions, and check those of the running job."""
-    observer = (transaction := current_transaction()) and transaction.observer
-    if isinstance(observer, SessionsObserver) and session in observer.sessions:
-        observer.check_rollback(session)
 
 
 def get_sync_session(session: Any) -> Session:

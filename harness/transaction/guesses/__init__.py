@@ -23,13 +23,12 @@ that only sends jobs needs few of them.
 lazy from harness.transaction.guesses.closures import Compared, Recorded, Snapshot
 lazy from harness.transaction.guesses.ownership import get_package, is_application
 lazy from harness.transaction.guesses.soft_limit import SoftLimit, run_handler
-lazy from harness.transaction.guesses.tasks import AWAIT_RULE, CANCELLED, IS_OUTSIDE, JobTasks, note_transaction_use
+lazy from harness.transaction.guesses.tasks import AWAIT_RULE, CANCELLED, JobTasks, note_transaction_use
 lazy from harness.transaction.guesses.thread_locals import LostThreadLocal, may_include
 
 __all__ = [
     "AWAIT_RULE",
     "CANCELLED",
-    "IS_OUTSIDE",
     "Compared",
     "JobTasks",
     "LostThreadLocal",

@@ -9,6 +9,7 @@ from harness.db.dbapi.drivers import TxStatus, get_backend_pid, get_status
 from harness.db.guard import Phase
 from harness.transaction.misuse import probes
 from harness.transaction.transaction import JobTransaction
+from harness.transaction.unflushed import has_changes
 
 #: Seconds for which another thread waits for a statement of the handler to end.
 _BUSY_WAIT = 1.0
@@ -31,6 +32,16 @@ class Inspector:
         if job.is_inherited or not job.can_send():
             return self._ask_elsewhere(lambda run: probes.read_locks(run, self._pid or get_backend_pid(job.raw)))
         return probes.read_locks(job.raw.run) if job.can_query else probes.Locks()
+
+    def has_uncommitted_writes(self) -> bool:
+        """Return whether the handler has made changes that other connections cannot see yet."""
+        job = self._transaction
+        return job.guard.seen.wrote or any(map(has_changes, job.list_sessions())) or bool(self.read_locks().written)
+
+    def has_written_in_function(self) -> bool:
+        """Ask the server for a write that no statement has shown. After one that did show, its locks prove nothing."""
+        seen = self._transaction.guard.seen
+        return seen.called_function and not seen.wrote and bool(self.read_locks().written)
 
     def find_written_tables(self) -> frozenset[str] | None:
         """Return the tables that the handler has written, or None if it has written and they are unknown."""

@@ -13,13 +13,14 @@ from harness.db.dbapi.cursors import get_text
 from harness.db.dbapi.drivers import TxStatus, get_status, unwrap
 from harness.db.errors import LOCK_NOT_AVAILABLE
 from harness.db.statements import inspect_sql, mentions
-from harness.transaction.emulation.session_state import ForeignLocks
 from harness.transaction.log_handlers import IN_LOG_HANDLER
 from harness.transaction.misuse import probes
 from harness.transaction.misuse.bookkeeping import find_target, is_bookkeeping
+from harness.transaction.misuse.detector import MisuseDetector
+from harness.transaction.misuse.foreign_locks import EARLY_UNLOCK, ForeignLocks
 from harness.transaction.misuse.other_vendors import Durability, OtherVendor
 from harness.transaction.misuse.probes import DryRunResult, Locks
-from harness.transaction.observer import EARLY_UNLOCK, JobObserver, find_caller
+from harness.transaction.misuse.reporter import find_caller
 from harness.transaction.transaction import JobTransaction
 
 STALE_READS_ALLOWED: ContextVar[bool] = ContextVar("harness_stale_reads", default=False)
@@ -83,7 +84,7 @@ class OtherConnection:
         thread_context: If it belongs to a thread that the handler has started, the handler's context at that time.
     """
 
-    observer: JobObserver
+    detector: MisuseDetector
     raw: Any
     name: str
     vendor: OtherVendor | None = None
@@ -98,7 +99,7 @@ class OtherConnection:
 
     @property
     def transaction(self) -> JobTransaction:
-        return self.observer.transaction
+        return self.detector.transaction
 
     def send[T](self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         """Call `execute` to send `sql`. Raises TransactionRefused for a write or a stale read, before it commits."""
@@ -132,7 +133,7 @@ class OtherConnection:
             here = probes.dry_run(self._run, text)
             if not (uses_written_table or here.error):
                 return False
-            in_job = self.observer.inspector.ask(partial(probes.dry_run, self.transaction.raw.run, text))
+            in_job = self.detector.inspector.ask(partial(probes.dry_run, self.transaction.raw.run, text))
             if in_job is not None and not _misses_rows(here, in_job):
                 return False
         return True
@@ -145,7 +146,7 @@ class OtherConnection:
         query = (sql, parameters) if text is None else (text, None)
         read_in_job = partial(probes.read_digest, self.transaction.raw.dbapi, *query)
         digests = (probes.read_digest(self.raw, *query) for _ in range(_COMPARISONS))
-        return not any(here and here == self.observer.inspector.ask(read_in_job) for here in digests)
+        return not any(here and here == self.detector.inspector.ask(read_in_job) for here in digests)
 
     def _bind(self, sql: str, parameters: Any) -> str | None:
         """Return `sql` with its parameters filled in, which asyncio drivers cannot do."""
@@ -176,7 +177,7 @@ class OtherConnection:
     def _send_in_thread[T](self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         """Let a thread work in transactions of its own, as long as it does not need the job's uncommitted writes."""
         traits = inspect_sql(sql)
-        inspector = self.observer.inspector
+        inspector = self.detector.inspector
         if traits.writes:
             self._reject_write(find_target(sql))
         if not self._can_query:
@@ -188,7 +189,7 @@ class OtherConnection:
             return self._send_query(sql, parameters, execute) if traits.is_query else execute()
         is_written = any(mentions(sql, table) for table in written)
         if self._is_job_database() and self.needs_job_rows(sql, parameters, uses_written_table=is_written):
-            self.observer.reject(
+            self.detector.reporter.reject(
                 "used rows in another thread that the job has written. That thread's connection cannot see them, or "
                 "would wait for them. Use them in the handler's thread, or pass atomic=False.",
             )
@@ -196,7 +197,7 @@ class OtherConnection:
 
     def _send_query[T](self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         server = self._identify()
-        inspector = self.observer.inspector
+        inspector = self.detector.inspector
         if server is None:
             return execute()
         has_job_tables = self.is_replica or server.database == inspector.identify().database
@@ -219,16 +220,16 @@ class OtherConnection:
                 overlap -= after.written
             stale = [table for table in overlap if table not in before.read or mentions(sql, table)]
             if stale and not self._is_job_database():  # a logical replica, or another database of the same name
-                self.observer.warn(_STALE_READ.format(min(stale), self.name))
+                self.detector.reporter.warn(_STALE_READ.format(min(stale), self.name))
             elif stale and (wrote or self._is_stale(sql, parameters)):
-                self.observer.reject(_STALE_READ.format(min(stale), self.name))
+                self.detector.reporter.reject(_STALE_READ.format(min(stale), self.name))
         return result
 
     def _note_advisory_lock(self, *, until_close: bool) -> None:
         if get_status(self.raw) == TxStatus.OPEN or until_close:
             is_held = partial(_has_status, self.raw, _CONNECTED if until_close else (TxStatus.OPEN,))
             if probes.read_advisory_locks(self._run):
-                locks = self.observer.foreign_locks = self.observer.foreign_locks or ForeignLocks()
+                locks = self.detector.foreign_locks = self.detector.foreign_locks or ForeignLocks()
                 locks.add(find_caller(), is_held)
 
     @contextmanager
@@ -256,11 +257,11 @@ class OtherConnection:
 
     def _is_job_database(self) -> bool:
         server = self._identify()
-        return self.is_replica or (server is not None and server.follows(self.observer.inspector.identify()))
+        return self.is_replica or (server is not None and server.follows(self.detector.inspector.identify()))
 
     def _may_write(self, tables: Collection[str]) -> bool:
         """Return whether a write is not going to be repeated, or may be."""
-        is_fenced = self.observer.fenced.get(unwrap(self.raw))
+        is_fenced = self.detector.fenced.get(unwrap(self.raw))
         if (is_fenced and is_fenced()) or not self.transaction.is_repeatable:
             return True
         return IN_LOG_HANDLER.get() or is_bookkeeping(tables) or self._is_declared_effect()
@@ -270,20 +271,20 @@ class OtherConnection:
         if durability is Durability.none or self._may_write(find_target(sql)):
             return
         if durability is Durability.lasting:
-            self.observer.reject(_NOT_POSTGRESQL.format(self.name))
-        self.observer.warn(_NOT_POSTGRESQL.format(self.name))
+            self.detector.reporter.reject(_NOT_POSTGRESQL.format(self.name))
+        self.detector.reporter.warn(_NOT_POSTGRESQL.format(self.name))
 
     def _reject_write(self, tables: Collection[str]) -> None:
         if self._may_write(tables):
             return
         if self.transaction.is_inherited:
-            self.observer.reject(_CHILD_WRITE.format(self.name))
+            self.detector.reporter.reject(_CHILD_WRITE.format(self.name))
         elif self.thread_context is not None:
-            self.observer.reject(THREAD_WRITE)
+            self.detector.reporter.reject(THREAD_WRITE)
         elif self._is_job_database():
-            self.observer.reject(_SAME_DATABASE.format(self.name))
+            self.detector.reporter.reject(_SAME_DATABASE.format(self.name))
         else:
-            self.observer.reject(_OTHER_DATABASE.format(self.name))
+            self.detector.reporter.reject(_OTHER_DATABASE.format(self.name))
 
     def _is_declared_effect(self) -> bool:
         """Return whether `effects=` covers a write here. It does not if the job has a connection for that write."""
@@ -292,9 +293,9 @@ class OtherConnection:
 
     def _check_unlock(self) -> None:
         # Nothing is raised here: in a `finally` block that would replace the handler's own exception.
-        if self.observer.has_uncommitted_writes():
-            self.observer.report(EARLY_UNLOCK.format(self.name))
-        self.observer.foreign_locks = None
+        if self.detector.inspector.has_uncommitted_writes():
+            self.detector.reporter.report(EARLY_UNLOCK.format(self.name))
+        self.detector.foreign_locks = None
 
     def _run(self, sql: str) -> list[Any]:
         with closing(batching.open_cursor(self.raw)) as cursor:

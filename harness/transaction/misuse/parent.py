@@ -7,11 +7,11 @@ from typing import NamedTuple, NoReturn
 
 from harness.core.errors import HarnessError
 from harness.db.database import Database
-from harness.transaction.forks import Fork
 from harness.transaction.misuse.bypass import watch_for_bypass, watch_new_django_connections
+from harness.transaction.misuse.detector import get_detector
+from harness.transaction.misuse.forks import Fork
 from harness.transaction.misuse.inspector import Inspector
 from harness.transaction.misuse.probes import Locks, ServerIdentity
-from harness.transaction.observer import JobObserver, get_observer
 from harness.transaction.transaction import HANDLER, JobTransaction
 from harness.transaction.types import TransactionOptions
 
@@ -32,15 +32,15 @@ class ParentJob(NamedTuple):
     @classmethod
     def describe(cls, transaction: JobTransaction) -> ParentJob:
         """Describe a running job, and let its children reach it."""
+        detector = get_detector(transaction)
         with transaction.lock:
-            fork = transaction.fork = transaction.fork or Fork()
+            fork = detector.children.share()
             if not transaction.is_inherited:
                 fork.publish()
-        observer = get_observer(transaction)  # which reads a child's violation
         server = _UNKNOWN_SERVER
         if transaction.declares_effects and transaction.is_on_app_connection:  # only then does the database matter
             with suppress(HarnessError):  # an outage must not fail a call that may only compute
-                server = observer.inspector.identify()
+                server = detector.inspector.identify()
         return cls(
             transaction.options.task,
             fork.name,
@@ -53,7 +53,8 @@ class ParentJob(NamedTuple):
     def find_transaction(self) -> JobTransaction | None:
         """Return the transaction against which this process checks its statements, or None if the job has ended."""
         inherited = HANDLER.get()
-        if inherited and inherited.is_inherited and inherited.fork and inherited.fork.name == self.memory:
+        fork = get_detector(inherited).children.fork if inherited and inherited.is_inherited else None
+        if fork is not None and fork.name == self.memory:
             return inherited
         watch_for_bypass()
         if self.uses_django:  # the child's function may have yet to set Django up
@@ -69,19 +70,20 @@ class _StandIn(JobTransaction):
     def __init__(self, job: ParentJob, fork: Fork) -> None:
         super().__init__(_get_unused_database(), TransactionOptions(job.task))
         self.raw = self.engine = None  # type: ignore[assignment]
-        self.fork = fork
         self.declares_effects = job.declares_effects
         self.is_on_app_connection = job.is_on_app_connection
         self.guard.enter_handler()
-        get_observer(self).inspector = _StandInInspector(self, job.server)
+        detector = get_detector(self)
+        detector.children.fork = fork
+        detector.inspector = _StandInInspector(self, job.server)
 
     def _connect(self) -> NoReturn:
         raise NotImplementedError
 
-    _release = _connect
+    _release = _create_observer = _connect
 
-    def _create_observer(self) -> JobObserver:
-        return JobObserver(self)
+    def resolve(self, awaitable: object) -> NoReturn:
+        raise NotImplementedError
 
 
 class _StandInInspector(Inspector):

@@ -25,7 +25,7 @@ class AsyncTransaction(SessionsTransaction):
     """A job's transaction that the application's `AsyncSession`s join."""
 
     is_async = True
-    _limit: SoftLimit
+    soft_limit: SoftLimit
 
     def run[T](self, body: Callable[[], T]) -> T:
         self._writes: list[Callable[[], object]] = []
@@ -33,12 +33,12 @@ class AsyncTransaction(SessionsTransaction):
         #: How many of the harness's own operations the handler is waiting for.
         self._operations = 0
         JobLoop.get().keep_connections()
-        self._limit = SoftLimit(lambda: self.guard.active and not (self.finishing and self._operations))
+        self.soft_limit = SoftLimit(lambda: self.guard.active and not (self.finishing and self._operations))
         try:
-            result: T = self._limit.run(self.options.task, partial(greenlet_spawn, super().run, body))
+            result: T = self.soft_limit.run(self.options.task, partial(greenlet_spawn, super().run, body))
             return result
         finally:
-            del self._limit  # which refers to this transaction
+            del self.soft_limit  # which refers to this transaction
 
     def _create_observer(self) -> SessionsObserver:
         observer = super()._create_observer()
@@ -50,7 +50,7 @@ class AsyncTransaction(SessionsTransaction):
     def can_send(self) -> bool:
         return in_greenlet()
 
-    def _find_handled_error(self) -> BaseException | None:
+    def find_handled_error(self) -> BaseException | None:
         # Each greenlet has its own exceptions, so ask in the coroutine that awaits the statement.
         return sys.exception() or (await_only(_get_handled_error()) if in_greenlet() else None)
 
@@ -63,7 +63,7 @@ class AsyncTransaction(SessionsTransaction):
             self._statement_lock.release()
 
     def resolve[T](self, awaitable: Awaitable[T]) -> T:
-        result: T = await_only(self._limit.apply_to(awaitable))
+        result: T = await_only(self.soft_limit.apply_to(awaitable))
         return result
 
     def write(self, statements: Callable[[], object]) -> None:
@@ -93,13 +93,13 @@ class AsyncTransaction(SessionsTransaction):
         super().finish(in_wrapper=in_wrapper)
         self._run_writes()
 
-    def _settle(self, *, implicit: bool) -> None:
-        super()._settle(implicit=implicit)
+    def settle(self, *, implicit: bool) -> None:
+        super().settle(implicit=implicit)
         self._run_writes()
 
     def raise_pending_timeout(self) -> None:
         super().raise_pending_timeout()
-        self._limit.raise_pending()
+        self.soft_limit.raise_pending()
 
 
 async def _get_handled_error() -> BaseException | None:

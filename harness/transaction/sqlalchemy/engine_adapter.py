@@ -1,6 +1,8 @@
 """A job's transaction on the harness's own engine."""
 
+from collections.abc import Awaitable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection
@@ -9,10 +11,12 @@ from harness.db.dbapi.connections import OwnConnection
 from harness.db.dbapi.cursors import CursorOwner
 from harness.db.guard import TransactionGuard
 from harness.transaction.before_commit import is_ours
-from harness.transaction.observer import JobObserver
+from harness.transaction.emulation.observer import JobObserver
 from harness.transaction.proxy import ConnectionProxy
+from harness.transaction.sqlalchemy.job_loop import run_on_job_loop
 from harness.transaction.transaction import JobTransaction
 from harness.transaction.types import Committed, RolledBack, Unknown
+from harness.transaction.writes import note_reply
 
 
 class EngineTransaction(JobTransaction):
@@ -25,21 +29,24 @@ class EngineTransaction(JobTransaction):
 
     def _connect(self) -> CursorOwner:
         self.engine = self.database.engine
-        self._pooled = self._connection = self.engine.connect()
+        self._pooled = self.opened_connection = self.engine.connect()
         raw: object = self._pooled.connection.dbapi_connection
         if isinstance(raw, OwnConnection) and raw.autocommit:  # as a listener or an earlier user may have left it
             raw.autocommit = False
         if not isinstance(raw, CursorOwner):  # opened by a do_connect listener
             raw = ConnectionProxy(raw)
-            self._connection = raw.connect(self.engine)
-        self._session = self.session_class(self._connection, expire_on_commit=False)
-        raw.on_reply = self.note_reply
+            self.opened_connection = raw.connect(self.engine)
+        self.opened_session = self.session_class(self.opened_connection, expire_on_commit=False)
+        raw.on_reply = partial(note_reply, self)
         return raw
 
     def _create_observer(self) -> JobObserver:
         return JobObserver(self)
 
-    def _has_commit_listeners(self) -> bool:
+    def resolve[T](self, awaitable: Awaitable[T]) -> T:
+        return run_on_job_loop(self, awaitable)
+
+    def has_commit_listeners(self) -> bool:
         dispatch: Any = self.session.dispatch
         if self.options.shared or not dispatch.after_commit:  # a shared transaction defers them
             return False

@@ -647,7 +647,7 @@ def failed_callback_of_a_library_does_not_fail_the_commit():
         if len(connection.atomic_blocks) == 1:
             on_commit(lambda: {}["cache is down"])
 
-    with patch.object(Atomic, "__enter__", enter), patch("harness.transaction.transaction.log") as log:
+    with patch.object(Atomic, "__enter__", enter), patch("harness.transaction.callbacks.log") as log:
         add_row.apply(throw=True)
     assert notes("other") == ["inner", "old"]
     assert log.error.call_args.kwargs["exc_info"].args == ("cache is down",)

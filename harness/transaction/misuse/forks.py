@@ -5,6 +5,9 @@ import secrets
 from contextlib import suppress
 lazy from multiprocessing.shared_memory import SharedMemory
 
+from harness.core.errors import TransactionRefused
+from harness.db.guard import TransactionGuard
+
 _SIZE = 2_000
 
 
@@ -55,6 +58,37 @@ class Fork:
     def read_violation(self) -> str:
         messages = (bytes(buffer[1:_SIZE]).decode(errors="replace").strip("\0 ") for buffer in self._buffers)
         return next(filter(None, messages), "")
+
+
+class ChildProcesses:
+    """The link between one job and its children, in either process."""
+
+    #: None until the handler has work done in another process.
+    fork: Fork | None = None
+
+    def __init__(self, guard: TransactionGuard) -> None:
+        self._guard = guard
+
+    def share(self) -> Fork:
+        """Return the memory that the children use, creating it if necessary."""
+        self.fork = self.fork or Fork()
+        return self.fork
+
+    def verify(self) -> None:
+        """Raise TransactionRefused if a child has failed the job."""
+        if self.fork is not None and self._guard.violation is None and (violation := self.fork.read_violation()):
+            raise TransactionRefused(violation)
+
+    def dismiss(self) -> None:
+        """Tell the children that the job is over, because a refusal could no longer fail it. Then `verify`."""
+        if self.fork is not None:
+            self.fork.is_over = True
+            self.verify()
+
+    def recall(self) -> None:
+        """Undo `dismiss`. A retry follows, and the handler may still wait for its children."""
+        if self.fork is not None:
+            self.fork.is_over = False
 
 
 def _get_buffer(memory: SharedMemory) -> memoryview:
