@@ -9,8 +9,9 @@ tasks or cancel those of its clients. Add no module and no case: refuse, and nam
 
 Each guess has an explicit form that makes it unnecessary:
 
-- `Snapshot` (`closures`, `further`, `thread_locals`, `places`, `references`, `global_state`) guesses the state that an
-  after-commit callback would have seen. Pass the values to the callback as arguments, or send a job with `enqueue`.
+- `Snapshot` (`closures`, `further`, `columns`, `thread_locals`, `places`, `references`, `global_state`) guesses the
+  state that an after-commit callback would have seen. Pass the values to the callback as arguments, or send a job with
+  `enqueue`.
 - `SoftLimit` and `run_handler` (`soft_limit`, `clauses`) guess where an async handler can take its soft time limit.
   Catch `SoftTimeLimitExceeded` by name, and clean up in `finally`.
 - `JobTasks` (`tasks`, `ownership`, `restarts`) guesses which leftover asyncio tasks belong to a shared client.

@@ -19,7 +19,8 @@ from itertools import chain, islice, repeat
 from types import FunctionType, MemberDescriptorType, MethodType
 from typing import Any, NamedTuple
 
-from harness.transaction.guesses.further import ALLOWANCE, Further, RecordedGroup, restore_all
+from harness.transaction.guesses.columns import Column, restore_all
+from harness.transaction.guesses.further import ALLOWANCE, Further
 from harness.transaction.guesses.global_state import Globals
 from harness.transaction.guesses.places import (
     DRAINS,
@@ -27,6 +28,7 @@ from harness.transaction.guesses.places import (
     MISSING,
     SAVES,
     SCALARS,
+    SEQUENCES,
     Reassignment,
     are_identical,
     equal,
@@ -55,7 +57,6 @@ _MAX_OBJECTS = _MAX_ITEMS = 100
 _MANY = 8
 _CALLABLES = (FunctionType, MethodType, partial)
 _COLLECTIONS = (list, set, dict, tuple, deque)
-_SEQUENCES = (list, set, tuple, deque)
 _VALUES: type = type({}.values())
 _NO_NAMES = frozenset[str]()
 #: What is known of a callback before any of its code has been read.
@@ -143,7 +144,7 @@ class _Recording:
         kind = type(value)  # not isinstance(), which would evaluate a lazy proxy
         if kind in _COLLECTIONS and len(value) > _MAX_ITEMS:
             self.long.append(value)
-        if kind in _SEQUENCES:
+        if kind in SEQUENCES:
             sample = self.samples.take(name, value)
             if not self.names["LOAD_ATTR"] & DRAINS:
                 self.collections.append((name, value, len(value), sample.items))
@@ -381,7 +382,7 @@ class Snapshot:
         self.callback = callback
         self.where = where
         self._recordings: Sequence[_Recording] = ()
-        self._groups: Sequence[RecordedGroup] = ()
+        self._columns: Sequence[Column] = ()
         #: What it shares with the other snapshots of its transaction, once it is taken.
         self.recorded: Recorded | None = None
         self._changes: Sequence[list[Reassignment]] = ()
@@ -401,7 +402,7 @@ class Snapshot:
         self._globals = recorded.share_globals(Globals(functions))
         self._context = copy_context() if context is None else context
         self._has_models = any(each.has_models for each in self._recordings)
-        self._has_models |= any(each.is_model for each in self._groups)
+        self._has_models |= any(each.is_model for each in self._columns)
         self._record_thread_locals(self._recordings[-1].names)
 
     def _record_references(self, recorded: Recorded) -> tuple[list[_Recording], list[FunctionType]]:
@@ -436,7 +437,7 @@ class Snapshot:
         further.record(left, long, seen, skipped_items=_MAX_ITEMS)
         recorded.allowance = further.allowance
         recorded.further = further
-        self._groups = further.groups
+        self._columns = further.columns
 
     def _record_thread_locals(self, names: Names) -> None:
         """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
@@ -462,8 +463,8 @@ class Snapshot:
         compared = {} if compared is None else compared
         own = _compare_all(self._recordings, compared)
         changes = [each.changes for each in own]
-        for group in self._groups if is_final else ():  # which fail no job
-            group.compare()
+        for column in self._columns if is_final else ():  # which fail no job
+            column.compare()
         for place, values in self._thread_locals:
             count_lookups(place, set())
             keys = (place.keys() | values.keys()) - self._assigned
@@ -484,7 +485,7 @@ class Snapshot:
     def __call__(self, *args: Any) -> object:
         # Keep the values that an earlier callback has assigned.
         changes = [change for part in self._changes for change in part if read(change.place, change.key) is change.new]
-        further = [group.changes for group in self._groups if group.changes and group.changes.places]
+        further = [column.changes for column in self._columns if column.changes and column.changes.places]
         if not (changes or further) or self.recorded is None:
             return self._context.run(self.callback, *args)
         local_ids = {id(place) for place, _ in self._thread_locals}

@@ -1,6 +1,6 @@
 """Read, compare and restore the values that an after-commit callback refers to."""
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from operator import is_
@@ -13,6 +13,7 @@ DRAINS = frozenset(("clear", "pop", "popleft", "popitem", "remove", "discard"))
 #: A callback that uses one of these writes the fields of a Django model back.
 SAVES = frozenset(("save", "asave", "bulk_update", "abulk_update", "bulk_create", "abulk_create"))
 LIBRARIES = ("celery.", "kombu.", "django.db.backends.", "sqlalchemy.", "harness.", "logging")
+SEQUENCES = (list, set, tuple, deque)
 SCALARS = frozenset((str, int, float, bool, bytes, type(None), ModuleType))
 
 

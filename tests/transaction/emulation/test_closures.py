@@ -166,6 +166,28 @@ def test_callbacks_over_one_large_batch_each_see_their_own_moment(build):
     assert [snapshot() for snapshot in snapshots] == [0, 0, 1, 1, 2]
 
 
+def test_large_batch_of_dictionaries_keeps_additions_whatever_their_keys():
+    for rows in [{number: 0} for number in range(300)], [{"id": 0} for _ in range(299)] + [{"id": 0, "late": 0}]:
+        callback = Snapshot(lambda rows=rows: [dict(row) for row in rows])
+        callback.take()
+        expected = [{"late": 1} | row for row in rows]
+        for row in rows:
+            row.update(dict.fromkeys(row, 1), late=1)
+        callback.settle()
+        assert callback() == expected
+
+
+def test_entry_that_is_added_to_a_large_batch_is_recorded_for_the_next_callback():
+    rows, recorded = [{"id": 0} for _ in range(300)], Recorded()
+    snapshots = [Snapshot(lambda: rows[-1]["state"]) for _ in range(2)]
+    snapshots[0].take(recorded=recorded)
+    rows[-1]["state"] = "new"
+    snapshots[1].take(recorded=recorded)
+    rows[-1]["state"] = "later"
+    snapshots[1].settle()
+    assert snapshots[1]() == "new"
+
+
 def test_further_objects_that_the_callback_assigns_keep_their_latest_values():
     rows = [SimpleNamespace(count=0) for _ in range(300)]
 
