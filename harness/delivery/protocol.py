@@ -9,7 +9,6 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.failpoints import failpoint
-from harness.db.charsets.encoding import escaping
 from harness.db.database import seconds_until
 from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import is_lock_timeout
@@ -34,7 +33,7 @@ from harness.failures.failure import Failure, Kind
 from harness.outcomes.outcome import Deferred, Duplicate, Stale
 from harness.store.audit import Action
 from harness.store.fence import FenceRequest, FenceState, Key, SenderCheck, Taken
-from harness.store.inbox import InboxRow
+from harness.store.inbox import InboxRow, RowLock
 from harness.store.leases.holders import RUN
 from harness.store.ordering import Turn
 from harness.store.store import Store
@@ -61,7 +60,7 @@ def take_ownership(
     tripwire: Support | None = None,
     check: SenderCheck | None = None,
 ) -> Held | NotOwner | OutOfTurn:
-    """Take the fence as `state`, then the ordering key and the inbox row. Unless that succeeds, roll back.
+    """Take the fence as `state`, then the inbox row and the ordering key. Unless that succeeds, roll back.
 
     If another delivery holds the fence, this raises `FenceContended` at once. With `is_patient`, or for an eager job,
     it waits for `fence_wait` seconds and then raises a plain lock timeout. A job that `is_running`, between two
@@ -113,21 +112,19 @@ def _take_relayed(
     facts = context.delivery.get_facts()
     ordered = context.delivery.ordered is not None and request.state is not FenceState.WAITING
     removes = request.state is FenceState.DONE and removes_row(facts)
-    row = None
-    turn = Turn.ours
-    if removes and not (ordered or is_running) and store.relayed_fence.is_available(sql):
+    if removes and not is_running and store.relayed_fence.is_available(sql):
         taken, row = store.relayed_fence.call(sql, request, generation)
-    elif taken := store.fence.acquire(sql, request):
-        # The row had its key's turn when it was sent, but may have lost the turn through a replay or an expired lease.
-        if ordered and (turn := store.order.try_lock_key(sql.get_session(), key, generation)) is Turn.ours:
-            failpoint("turn_taken", key.job_id)
-        if is_running or not (removes or needs_message):
-            row = store.inbox.lock_running(sql, context.delivery.arrival, generation)
-        else:
-            with escaping(session := sql.get_session()):
-                row = (store.inbox.remove_delivered if removes else store.inbox.lock)(session, key, generation)
+    else:
+        arrival = context.delivery.arrival if is_running or not (removes or needs_message) else None
+        taken, row = store.relayed_fence.lock(sql, request, RowLock(store.inbox, key, generation, arrival))
+        if row and removes and not is_running:
+            store.inbox.remove_running(sql, key)
     if taken is None:
         return NotOwner()
+    turn = Turn.ours
+    # The row had its key's turn when it was sent, but may have lost the turn through a replay or an expired lease.
+    if ordered and row and row.position and (turn := store.order.try_lock_key(sql, row.id, row.position)) is Turn.ours:
+        failpoint("turn_taken", key.job_id)
     has_turn = turn is Turn.ours or (is_running and turn is Turn.behind)
     match admit(facts, Stored(None, row.generation if row else None, has_turn=has_turn)).step:
         case NextStep.RUN:

@@ -1,7 +1,7 @@
-"""Take a relayed job's fence and inbox row in one round trip, through the `claim_job` function.
+"""Take a relayed job's fence and inbox row in one round trip.
 
-Planning the two statements costs PostgreSQL more than running them. A function's plans are cached, and unlike prepared
-statements they also work behind a pooler.
+A job that starts uses the `claim_job` function, because planning the two statements costs PostgreSQL more than running
+them. A function's plans are cached, and unlike prepared statements they also work behind a pooler.
 """
 
 from typing import Any
@@ -9,14 +9,15 @@ from typing import Any
 from harness.arguments.message import Message
 from harness.db.dbapi.direct import DirectSql
 from harness.schema import capabilities
-from harness.store.fence import FenceRequest, Key, Taken, add_check
-from harness.store.inbox import InboxRow, loads
+from harness.store.fence import Fence, FenceRequest, Key, Taken, add_check
+from harness.store.inbox import InboxRow, RowLock, loads
 
 
 class RelayedFence:
-    """The equivalent of `Fence.acquire` as done, followed by `Inbox.remove_delivered`."""
+    """The equivalents of `Fence.acquire`, followed by locking or deleting the job's inbox row."""
 
-    def __init__(self, schema: str) -> None:
+    def __init__(self, schema: str, fence: Fence) -> None:
+        self._fence = fence
         self._name = f"{schema}.claim_job"
         self._call = (
             f"FROM {self._name}(%(job_id)s, %(consumer)s, %(generation)s, %(digest)s, %(result)s, "
@@ -28,7 +29,7 @@ class RelayedFence:
         return capabilities.has(sql, f"{self._name}()", "EXECUTE", per_job=True)
 
     def call(self, sql: DirectSql, request: FenceRequest, generation: int) -> tuple[Taken | None, InboxRow | None]:
-        """Return the fence and the deleted row, each None if it belongs to another delivery."""
+        """Take the fence as done and delete the row. Each is returned as None if it belongs to another delivery."""
         statement = f"SELECT *{request.tripwire.columns if request.tripwire else ''} {self._call}"
         found = sql.first_row(
             add_check(statement, request.check), request.get_parameters() | {"generation": generation}
@@ -37,6 +38,21 @@ class RelayedFence:
             return None, None
         taken, values = (Taken(found[0], found[-1]), found[1:-2]) if request.tripwire else (Taken(found[0]), found[1:])
         return taken, None if values[0] is None else build_row(request.key, generation, values)
+
+    def lock(self, sql: DirectSql, request: FenceRequest, row: RowLock) -> tuple[Taken | None, InboxRow | None]:
+        """Like `call`, but take the fence in any state and only lock the row."""
+        # The reference to `fence` makes PostgreSQL take the locks in this order.
+        statement = (
+            f"WITH fence AS ({self._fence.build_acquire(request)}) SELECT locked.*, fence.* "
+            f"FROM fence LEFT JOIN LATERAL ({row.build_query('num_nulls(fence.result) >= 0')}) locked ON true"
+        )
+        found = sql.first_row(statement, request.get_parameters() | row.get_parameters())
+        width = len(row.columns)
+        if found is None or (taken := request.read_taken(found[width:])) is None:
+            return None, None
+        if found[0] is None:  # the snapshot lacks a row that the fence's last holder has just deleted and stored again
+            return taken, row.take(sql)
+        return taken, row.read_row(found[:width])
 
 
 def build_row(key: Key, generation: int, values: Any) -> InboxRow:

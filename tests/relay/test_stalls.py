@@ -349,8 +349,9 @@ def test_job_takes_its_turn_without_reading_the_jobs_of_other_keys(lane: Lane) -
     _publish_other_keys(lane)
     lane.put("next")
     with lane.database.begin() as session:
+        row = lane.store.inbox.find(session, Key("next", "s/t"))
         before = session.connection().exec_driver_sql(PAGES).scalar_one()
-        assert lane.store.order.try_lock_key(session, Key("next", "s/t"), 0) is Turn.ours
+        assert lane.store.order.try_lock_key(DirectSql.of(session), row.id, row.position) is Turn.ours
         assert session.connection().exec_driver_sql(PAGES).scalar_one() - before < 100
 
 

@@ -1,11 +1,15 @@
-"""The `claim_job` function agrees with the statements that older schemas use."""
+"""Taking the fence and the inbox row in one round trip agrees with the separate statements."""
+
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from sqlalchemy import text
 
 from harness.db.dbapi.direct import DirectSql
 from harness.store.fence import FenceRequest, FenceState, Key, TransactionTimeouts
+from harness.store.inbox import RowLock
 from tests.rigs.dead_letters import arrival
+from tests.rigs.workers import until
 
 KEY = Key("j", "billing/pay")
 REQUEST = FenceRequest(KEY, FenceState.DONE, True, b"digest", 0.0, TransactionTimeouts(1000, 77_000, "3s"), b"null")
@@ -34,6 +38,35 @@ def test_function_matches_the_separate_statements(place, state, offset, remember
         assert store.relayed_fence.is_available(sql)
         assert observe(*store.relayed_fence.call(sql, request, generation)) == expected
         assert bool(expected[1]) == (offset == 0 and state in (None, FenceState.WAITING))
+        session.execute(text("ROLLBACK TO before"))
+        taken, row = store.relayed_fence.lock(sql, request, RowLock(store.inbox, KEY, generation))
+        if row is not None:
+            store.inbox.remove_running(sql, KEY)
+        assert observe(taken, row) == expected
+
+
+def test_lock_waits_for_the_fence_first_and_finds_a_row_that_was_stored_again(place):
+    store, patient = place.store, REQUEST._replace(timeouts=TransactionTimeouts(60_000, 77_000, "3s"))
+    with place.database.begin() as session:
+        store.inbox.add(session, arrival("j"))
+
+    def lock():
+        with place.database.begin() as session:
+            return store.relayed_fence.lock(DirectSql.of(session), patient, RowLock(store.inbox, KEY, 0))[1]
+
+    with ThreadPoolExecutor(1) as threads:
+        with place.database.begin() as session:
+            assert store.fence.take(session, KEY, FenceState.WAITING, relayed=True, wait_ms=1000)
+            locked = threads.submit(lock)
+            until(
+                lambda: place.run(
+                    "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+                )
+            )
+            session.execute(text("SELECT FROM core.inbox FOR UPDATE NOWAIT"))
+            row = store.inbox.remove_delivered(session, KEY, 0)
+            store.inbox.keep_running(session, row, deliveries=2, lease=60.0)
+        assert locked.result().deliveries == 2
 
 
 def claim(store, sql, request):

@@ -58,4 +58,4 @@ if fault in ("relay", "both"):
     Order.is_first = lambda self, row: "true"  # type: ignore[method-assign]
     Order.is_free = lambda self, row: "true"  # type: ignore[method-assign]
 if fault in ("copy", "both"):
-    Order.try_lock_key = lambda self, session, key, generation: Turn.ours  # type: ignore[method-assign]
+    Order.try_lock_key = lambda self, sql, row_id, position: Turn.ours  # type: ignore[method-assign]

@@ -13,6 +13,7 @@ from harness import Harness
 from harness.arguments.message import Message
 from harness.brokers.messages import CONSUMER, DISPATCH, GENERATION, ORDERED, BrokerMessage
 from harness.core.ids import uuid7
+from harness.db.dbapi.direct import DirectSql
 from harness.store.fence import Key
 from harness.store.ordering import Turn
 from harness.worker.pool.child import Reply, trace_job
@@ -57,7 +58,7 @@ def test_ordering_adds_one_statement_before_and_after_commit(
     # Only the first line of a multiline statement is matched.
     kinds = ["pg_try_advisory_xact_lock" in one or one.startswith("WITH head AS") for one in work]
     usual = [one for one, of_order in zip(work, kinds, strict=True) if not of_order]
-    assert [one.split()[0].rstrip(";") for one in usual] == ["BEGIN", *["DELETE"] * bool(key), "SELECT", "SELECT"]
+    assert [one.split()[0].rstrip(";") for one in usual] == ["BEGIN", "SELECT", "SELECT"]
     assert usual[-1].split("; ")[1] == "COMMIT"
     assert sum(kinds) == (0 if key is None else 2)
     if key is not None:
@@ -70,5 +71,6 @@ def test_taking_a_turn_leaves_the_handler_its_planner_settings(lane: Lane, setti
     lane.put("job")
     with lane.database.begin() as session:
         session.execute(text(f"SET LOCAL enable_sort = {setting}"))
-        assert lane.store.order.try_lock_key(session, Key("job", "s/t"), 0) is Turn.ours
+        row = lane.store.inbox.find(session, Key("job", "s/t"))
+        assert lane.store.order.try_lock_key(DirectSql.of(session), row.id, row.position) is Turn.ours
         assert session.scalar(text("SHOW enable_sort")) == setting
