@@ -59,6 +59,7 @@ def take_ownership(
     needs_message: bool = True,
     tripwire: Support | None = None,
     check: SenderCheck | None = None,
+    pins: int | None = None,
 ) -> Held | NotOwner | OutOfTurn:
     """Take the fence as `state`, then the inbox row and the ordering key. Unless that succeeds, roll back.
 
@@ -67,6 +68,7 @@ def take_ownership(
     checkpoints, waits in the same way, and keeps its turn although an earlier job has been replayed. Its row is only
     locked, so that the next checkpoint need not store the message again. Unless the caller `needs_message`, a row that
     stays is not read whole either. With `check`, `NotOwner` may also mean that a sender is open: see `explain_refusal`.
+    The leases of the run `pins` are pinned too, where that takes no round trip of its own.
     """
     delivery = context.delivery
     remember = context.timeouts.remember
@@ -74,7 +76,9 @@ def take_ownership(
     timeouts = context.timeouts.for_transaction(sql, time_limit, None if waits else CONTENDED_MS)
     digest = delivery.arrival.digest
     generation = delivery.generation
-    request = FenceRequest(delivery.key, state, delivery.relayed, digest, remember, timeouts, result, tripwire, check)
+    request = FenceRequest(
+        delivery.key, state, delivery.relayed, digest, remember, timeouts, result, tripwire, check, pins
+    )
     try:
         if generation is None:
             taken = context.store.fence.acquire(sql, request)
@@ -129,7 +133,7 @@ def _take_relayed(
     match admit(facts, Stored(None, row.generation if row else None, has_turn=has_turn)).step:
         case NextStep.RUN:
             context.stored_at = row.created_at if row else None
-            return Held(row, taken.result, taken.xid)
+            return Held(row, taken.result, taken.xid, taken.pinned)
         case NextStep.WAIT_FOR_TURN:
             return OutOfTurn(turn is Turn.taken)
     return NotOwner()

@@ -11,13 +11,15 @@ from harness.db.dbapi.direct import DirectSql
 from harness.schema import capabilities
 from harness.store.fence import Fence, FenceRequest, Key, Taken, add_check
 from harness.store.inbox import InboxRow, RowLock, loads
+from harness.store.leases.holders import Holders
 
 
 class RelayedFence:
     """The equivalents of `Fence.acquire`, followed by locking or deleting the job's inbox row."""
 
-    def __init__(self, schema: str, fence: Fence) -> None:
+    def __init__(self, schema: str, fence: Fence, holders: Holders) -> None:
         self._fence = fence
+        self._pin = f"({holders.pin_query})"
         self._name = f"{schema}.claim_job"
         self._call = (
             f"FROM {self._name}(%(job_id)s, %(consumer)s, %(generation)s, %(digest)s, %(result)s, "
@@ -30,13 +32,16 @@ class RelayedFence:
 
     def call(self, sql: DirectSql, request: FenceRequest, generation: int) -> tuple[Taken | None, InboxRow | None]:
         """Take the fence as done and delete the row. Each is returned as None if it belongs to another delivery."""
-        statement = f"SELECT *{request.tripwire.columns if request.tripwire else ''} {self._call}"
-        found = sql.first_row(
-            add_check(statement, request.check), request.get_parameters() | {"generation": generation}
-        )
-        if found is None:
+        pin = "NULL" if request.pins is None else self._pin
+        statement = f"SELECT {pin}, *{request.tripwire.columns if request.tripwire else ''} {self._call}"
+        parameters = request.get_parameters() | {"generation": generation, "run": request.pins}
+        if (found := sql.first_row(add_check(statement, request.check), parameters)) is None:
             return None, None
-        taken, values = (Taken(found[0], found[-1]), found[1:-2]) if request.tripwire else (Taken(found[0]), found[1:])
+        names, result, *values = found
+        xid = None
+        if request.tripwire:
+            *values, _, xid = values
+        taken = Taken(result, xid, None if request.pins is None else set(names or ()))
         return taken, None if values[0] is None else build_row(request.key, generation, values)
 
     def lock(self, sql: DirectSql, request: FenceRequest, row: RowLock) -> tuple[Taken | None, InboxRow | None]:

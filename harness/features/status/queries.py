@@ -64,8 +64,12 @@ class Statuses(StopRequests):
         """Raise MissingMigration unless the current role may write to the tables."""
         capabilities.require(session, self._tables.job_outcomes, _PRIVILEGES, feature=feature)
 
-    def start(self, sql: DirectSql, run: Holder, *, binding: bool, takes_lease: bool) -> Start:
-        """Record that a run has started, and forget an earlier one's progress. It may take its `RUN` lease too."""
+    def start(self, sql: DirectSql, run: Holder, *, binding: bool, takes_lease: bool, is_durable: bool = True) -> Start:
+        """Record that a run has started, and forget an earlier one's progress. It may take its `RUN` lease too.
+
+        Unless the start `is_durable`, the transaction's commit does not wait for the disk.
+        """
+        durability = "" if is_durable else ", set_config('synchronous_commit', 'off', true)"
         lease = f"{self._holders.build_supersede()}; " if takes_lease else ""
         attempt = f"coalesce((SELECT attempts FROM {self._tables.inbox.fullname} WHERE {JOB}), 0) + 1"
         row = sql.first_row(
@@ -74,7 +78,7 @@ class Statuses(StopRequests):
             "ON CONFLICT (job_id, consumer) DO UPDATE SET run = excluded.run, worker = excluded.worker, "
             "binding = excluded.binding, attempt = excluded.attempt, attempted_at = now(), tenant = excluded.tenant, "
             "done = NULL, total = NULL, message = NULL) "
-            f"SELECT request.*, (SELECT to_json(p)::text FROM {self._progress} p WHERE {JOB}) "
+            f"SELECT request.*, (SELECT to_json(p)::text FROM {self._progress} p WHERE {JOB}){durability} "
             f"FROM (SELECT) one LEFT JOIN ({self._get_request}) request ON true",
             run._asdict() | {"binding": binding},
         )
@@ -113,7 +117,7 @@ class Statuses(StopRequests):
         self, sql: DirectSql, owner: JobColumns, result: bytes | None, *, unless_cancelled: bool, run: int | None = None
     ) -> Finish:
         """Lock the outcome row and store the result. Also try to release the `RUN` lease of `run`."""
-        release = "SELECT WHERE false" if run is None else self._holders.build_early_release(run)
+        release = "SELECT WHERE false" if run is None else self._holders.build_early_release()
         condition = "WHERE o.cancellation IS NULL " if unless_cancelled else ""
         statement = (
             f"WITH stored AS (INSERT INTO {self._outcomes} AS o ({self._columns}, done, result, updated_at) "
@@ -123,7 +127,7 @@ class Statuses(StopRequests):
             f"updated_at = excluded.updated_at {condition}RETURNING 1), released AS ({release}) "
             "SELECT EXISTS (SELECT FROM stored), EXISTS (SELECT FROM released)"
         )
-        return Finish(*sql.first_row(statement, owner._asdict() | {"result": result}))
+        return Finish(*sql.first_row(statement, owner._asdict() | {"result": result, "run": run}))
 
     def read_message(self, key: Key, letter_id: int | None) -> Statement:
         """Read a job's message and its `failures`, as JSON text, from its inbox row or else from a dead letter."""

@@ -40,7 +40,11 @@ class StatusStep(OptionStep):
         sql = DirectSql.of(session)
         statuses.require(sql)
         takes_lease = context.spec is not None and context.spec.atomic  # otherwise the claim has this lease already
-        start = statuses.start(sql, context.holder, binding=self.binding, takes_lease=takes_lease)
+        # A crash that undoes the start also ends the job's transaction. A claim or another step's lease must survive.
+        is_durable = not self.binding or len(context.steps) > 1
+        start = statuses.start(
+            sql, context.holder, binding=self.binding, takes_lease=takes_lease, is_durable=is_durable
+        )
         if start.request:
             return _CANCELLED
         if takes_lease:

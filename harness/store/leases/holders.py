@@ -76,6 +76,9 @@ class Holders:
     def __init__(self, table: Table, inbox: Table) -> None:
         self.table = table
         self._inbox = inbox.fullname
+        rows = f"SELECT name FROM {table.fullname} WHERE generation = CAST(%(run)s AS bigint) FOR KEY SHARE"
+        #: The query of `pin`. Its parameter `run` is the generation.
+        self.pin_query = f"SELECT array_agg(name) FROM ({rows}) pinned"
 
     def _build_insert(self, name: str = "%(name)s", capacity: int = 1) -> str:
         """Return the statement that inserts one row. Its other parameters are the fields of a `Holder`."""
@@ -109,12 +112,11 @@ class Holders:
 
     def pin(self, sql: DirectSql, generation: int) -> set[str]:
         """Keep a run's leases from expiring until the transaction ends. Return the names that it still holds."""
-        return set(sql.first_row(self.build_pin(generation), {})[0] or ())
+        return set(sql.first_row(self.pin_query, {"run": generation})[0] or ())
 
     def build_pin(self, generation: int) -> str:
-        """Return the statement of `pin`."""
-        rows = f"SELECT name FROM {self.table.fullname} WHERE generation = {generation:d} FOR KEY SHARE"
-        return f"SELECT array_agg(name) FROM ({rows}) pinned"
+        """Return the statement of `pin`, without parameters."""
+        return self.pin_query % {"run": f"{generation:d}"}
 
     def build_supersede(self) -> str:
         """Return the statement that holds `RUN` for a `Holder` without a claim, in place of the job's other runs.
@@ -127,13 +129,13 @@ class Holders:
         insert = self._build_insert(f"'{RUN}'", capacity=0)
         return f"WITH others AS ({others}) {insert} ON CONFLICT DO NOTHING"
 
-    def build_early_release(self, generation: int) -> str:
-        """Return a statement that deletes a run's `RUN` lease in the job's own transaction, and has a row if it did.
+    def build_early_release(self) -> str:
+        """Return a statement that deletes the `RUN` lease of `run` in the job's transaction, and has a row if it did.
 
         It leaves a lease that is being renewed. Above READ COMMITTED, any renewal since the snapshot would fail it.
         """
         return f"""DELETE FROM {self.table.fullname} WHERE ctid = (
-                SELECT ctid FROM {self.table.fullname} WHERE generation = {generation:d} AND name = '{RUN}'
+                SELECT ctid FROM {self.table.fullname} WHERE generation = CAST(%(run)s AS bigint) AND name = '{RUN}'
                 AND current_setting('transaction_isolation') = 'read committed' FOR UPDATE SKIP LOCKED
             ) RETURNING 1"""
 
