@@ -34,6 +34,7 @@ _ALL = "SELECT, INSERT, UPDATE, DELETE"
 _SENT_AT = "least(CAST({} AS timestamptz), clock_timestamp())"
 _IS_OVERDUE = f"turn_at < now() - interval '{OVERDUE_AFTER} s'"
 _IS_LATE = f"turn_at < now() - interval '{MAX_DELAY} s'"
+_TURN = "now() + make_interval(secs => %(delay)s)"
 _IS_JOB = "consumer = %(consumer)s AND job_id = %(job_id)s"
 _OF_KEY = "service = %(service)s AND name = %(name)s"
 _IS_PUBLISHED = f"({IN_FLIGHT} AND dispatches > 0)"
@@ -150,29 +151,40 @@ class UniqueJobs:
         """Return whether this role may read the tables."""
         return capabilities.has(session, self.merged_table, "SELECT")
 
-    def require(self, session: Session) -> None:
+    def require(self, sql: DirectSql) -> None:
         """Raise MissingMigration unless this role can merge jobs."""
         for table in (self.table, self.merged_table):
-            capabilities.require(session, table, _ALL, feature="unique=")
+            capabilities.require(sql, table, _ALL, feature="unique=")
 
     # Registering
 
-    def register(self, sql: DirectSql, service: str, send: Send, claim: int) -> Registered:
+    def register(
+        self, sql: DirectSql, service: str, send: Send, claim: int, turn_in: float | None = None
+    ) -> Registered:
         """Take the key's advisory lock, and record the key of a job whose fence the run `claim` holds.
 
-        A message that does not say when it was sent ranks just after the key's jobs that arrived before it.
+        A message that does not say when it was sent ranks just after the key's jobs that arrived before it. If the job
+        is new and alone, and nothing holds its key, its turn comes within `turn_in` seconds.
         """
         latest = f"SELECT max(sent_at) FROM {self._jobs} WHERE {_OF_KEY}"
         sent_at = _SENT_AT.format("%(sent_at)s") if send.sent_at else f"coalesce(({latest}), '-infinity')"
-        statement = f"""{TAKE_LOCK}; WITH before AS (SELECT screened FROM {self._jobs} WHERE {_IS_JOB})
-            INSERT INTO {self._jobs} (consumer, job_id, service, name, sent_at, tiebreak, screened, expires_at)
-            VALUES (%(consumer)s, %(job_id)s, %(service)s, %(name)s, {sent_at}, %(tiebreak)s, true, %(expires_at)s)
-            ON CONFLICT (consumer, job_id) DO UPDATE SET name = excluded.name, screened = true
-            RETURNING (SELECT screened FROM before) IS NOT TRUE, ({self._running}), coalesce(
-                (SELECT true FROM {self._jobs} WHERE {_OF_KEY} AND job_id <> %(job_id)s LIMIT 1),
-                (SELECT true FROM {self._merged} WHERE survivor = %(job_id)s LIMIT 1)
-            ) IS NULL"""
-        return Registered(*sql.first_row(statement, send._asdict() | _bind_key(service, send.name, claim)))
+        statement = f"""{TAKE_LOCK}; WITH known AS MATERIALIZED (
+                SELECT (SELECT screened FROM {self._jobs} WHERE {_IS_JOB}) IS NOT TRUE AS is_new,
+                    ({self._running}) AS running, coalesce(
+                        (SELECT true FROM {self._jobs} WHERE {_OF_KEY} AND job_id <> %(job_id)s LIMIT 1),
+                        (SELECT true FROM {self._merged} WHERE survivor = %(job_id)s LIMIT 1)
+                    ) IS NULL AS is_alone
+            ), registered AS (
+                INSERT INTO {self._jobs} AS u
+                    (consumer, job_id, service, name, sent_at, tiebreak, screened, expires_at, turn_at)
+                SELECT %(consumer)s, %(job_id)s, %(service)s, %(name)s, {sent_at}, %(tiebreak)s, true,
+                    CAST(%(expires_at)s AS timestamptz),
+                    CASE WHEN is_new AND is_alone AND running IS NULL THEN {_TURN} END FROM known
+                ON CONFLICT (consumer, job_id) DO UPDATE
+                SET name = excluded.name, screened = true, turn_at = least(u.turn_at, excluded.turn_at)
+            ) SELECT * FROM known"""
+        values = send._asdict() | _bind_key(service, send.name, claim) | {"delay": turn_in}
+        return Registered(*sql.first_row(statement, values))
 
     def register_unsent(self, session: Session, service: str, sends: Sequence[Send], remember: float) -> None:
         """Give inbox rows that no worker has seen a fence and record their keys, except for keys that are overdue."""
@@ -230,16 +242,18 @@ class UniqueJobs:
 
     def set_turn(self, sql: DirectSql, line: Line, delay: float | None) -> None:
         """Let the line's turn come within `delay` seconds, or with None withdraw it, because the key is held."""
-        turn = "NULL" if delay is None else "now() + make_interval(secs => %(delay)s)"
+        turn = "NULL" if delay is None else _TURN
         changes = "turn_at IS NOT NULL" if delay is None else f"(turn_at IS NULL OR turn_at > {turn})"
         statement = f"""UPDATE {self._jobs} u SET turn_at = {turn}
             WHERE {_OF_KEY} AND {changes} AND {self._queue} = %(queue)s RETURNING 1"""
         sql.first_row(statement, line._asdict() | {"delay": delay})
 
-    def start(self, sql: DirectSql, key: Key) -> None:
-        """End the wait of a job that starts. It stays registered, so that its retry can be merged."""
-        statement = f"UPDATE {self._jobs} SET first_at = NULL, turn_at = NULL WHERE {_IS_JOB} RETURNING 1"
-        sql.first_row(statement, key._asdict())
+    def build_start(self) -> str:
+        """Return the UPDATE that ends the wait of a job. It stays registered, so that its retry can be merged.
+
+        Its parameters are the fields of a `Key`.
+        """
+        return f"UPDATE {self._jobs} SET first_at = NULL, turn_at = NULL WHERE {_IS_JOB}"
 
     def build_forget(self) -> str:
         """Return the statement that deletes a job's key. Its parameters are the fields of a `Key`."""

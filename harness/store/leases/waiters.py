@@ -114,11 +114,16 @@ class Waiters:
         """Make the relays poll when this transaction commits."""
         sql.first_row(f"SELECT pg_notify('{self._channel}', %(service)s)::text", {"service": service})
 
-    def take(self, sql: DirectSql, holder: Holder, place: Place) -> bool:
-        """Hold a name unless it is taken or an earlier job waits for it. Keeps its advisory lock until the commit."""
+    def take(self, sql: DirectSql, holder: Holder, place: Place, then: str) -> bool:
+        """Hold a name unless it is taken or an earlier job waits for it. Keeps its advisory lock until the commit.
+
+        `then` is an UPDATE that applies only if the name is ours. It ends with its WHERE clause, and its parameters are
+        the fields of `holder`.
+        """
         insert = self._leases.build_insert_if_room(f"({self._earlier}) IS NULL")
+        statement = f"WITH held AS ({insert}), updated AS ({then} AND EXISTS (SELECT FROM held)) SELECT * FROM held"
         values = holder._asdict() | place._asdict() | {"lock": get_name_lock(*place[:2])}
-        return sql.first_row(f"SELECT pg_advisory_xact_lock(%(lock)s); {insert}", values) is not None
+        return sql.first_row(f"SELECT pg_advisory_xact_lock(%(lock)s); {statement}", values) is not None
 
     def release(
         self, sql: DirectSql, holder: Holder, only: str | None, asked: Mapping[str, int], first: Sequence[str] = ()
