@@ -14,6 +14,7 @@ from sqlalchemy import text
 from harness.relay import loop as relay_module
 from harness.relay.key_pace import KeyPace
 from harness.relay.wake_up import WakeUp
+from harness.schema.relay_error import WAKE
 from harness.store.inbox import Caps
 from harness.store.ordering import notify_channel
 from tests.delivery.ordering.lane import GOES_ON, Lane
@@ -74,12 +75,19 @@ def test_relay_rests_only_after_a_stream_of_rows(lane: Lane, listener: WakeUp, r
     assert rest <= relay_module.LONGEST_REST
 
 
+def test_relay_rests_after_a_stream_of_jobs_that_workers_have_stored(lane: Lane, listener: WakeUp) -> None:
+    with lane.database.begin() as session:
+        for name in "abc":
+            lane.store.inbox.add(session, lane.arrival(name, key=None), fresh=True)
+    assert _run_one_pass(lane, listener) > 0
+
+
 @pytest.mark.parametrize("kind", ["ordered", "capped", "woken"])
 def test_relay_does_not_rest_after_jobs_that_waited_for_others(lane: Lane, listener: WakeUp, kind: str) -> None:
     for name in "abcde":
         lane.put(name, key=name if kind == "ordered" else None)
     if kind == "woken":
-        lane.all("UPDATE core.inbox SET generation = nextval('core.inbox_generation')")
+        lane.all(f"UPDATE core.inbox SET generation = nextval('core.inbox_generation'), {WAKE}")
     assert _run_one_pass(lane, listener, caps=lambda: Caps(default=5 if kind == "capped" else None)) == 0
     assert len(lane.sent) == 5
 
