@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import TablesUnusable, UsageError
 from harness.core.text import masked
+from harness.db.dbapi.direct import DirectSql
 from harness.db.errors import explain_setup_error
 from harness.jobs.send.unawaited import require_await
 from harness.runtime import Runtime
@@ -29,7 +30,7 @@ log = logging.getLogger("harness")
 type Steps[T] = Generator[Statement, Any, list[T]]
 #: Their connections and cursors have an `execute` too, which does not take SQLAlchemy's statements.
 _DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pg8000")
-_HAS_TABLE = with_texts("SELECT to_regproc(:name) IS NOT NULL AS found", "name")
+_HAS_TABLE = with_texts("SELECT 1 AS found WHERE to_regproc(:name) IS NOT NULL", "name")
 
 
 def is_django(session: Any) -> bool:
@@ -104,7 +105,7 @@ def execute_steps[T](harness: Runtime, session: Any, steps: Steps[T], *, autoflu
 def _warn_if_outdated(harness: Runtime, session: Any) -> None:
     """Say once that the schema is too old. The send stands, because migrations keep the inbox's rows."""
     schema = harness.settings.schema_name
-    if not execute(harness, session, Statement(_HAS_TABLE, {"name": f"{schema}.{OLDEST_FUNCTION}"}))[0].found:
+    if not execute(harness, session, Statement(_HAS_TABLE, {"name": f"{schema}.{OLDEST_FUNCTION}"})):
         log.warning("Jobs are stored, but this release's workers cannot run them yet. %s", describe_outdated(schema))
     harness.has_checked_schema = True
 
@@ -132,12 +133,18 @@ def run_async[T, R](
 
 
 def execute(harness: Runtime, session: Any, statement: Statement) -> Sequence[Any]:
-    """Run one statement on a synchronous session, or on a SQLAlchemy or Django connection, and return its rows."""
+    """Run one statement on a synchronous session, or on a SQLAlchemy or Django connection, and return its rows.
+
+    On a `DirectSql`, the statement shares the round trip of BEGIN, and must return at most one row.
+    """
     return (_execute_django if is_django(session) else _execute)(harness, session, statement)
 
 
-def _execute(harness: Runtime, session: Session | Connection, statement: Statement) -> Sequence[Any]:
+def _execute(harness: Runtime, session: Session | Connection | DirectSql, statement: Statement) -> Sequence[Any]:
     try:
+        if isinstance(session, DirectSql):
+            row = session.first_row(_pyformat(statement.sql), statement.values)
+            return () if row is None else [row]
         result: Any = session.execute(statement.sql, statement.values)
     except DBAPIError as error:
         if f"{harness.settings.schema_name}." in (error.statement or ""):  # otherwise the caller's autoflush failed

@@ -38,7 +38,8 @@ from harness.core.ids import uuid7
 from harness.core.text import bounded
 from harness.db.charsets.encoding import without_client_escapes
 from harness.db.database import call_reconnecting
-from harness.jobs.send.caller import is_async, is_django, run_steps, unscoped
+from harness.db.dbapi.direct import DirectSql
+from harness.jobs.send.caller import execute_steps, is_async, is_django, run_steps, unscoped
 from harness.runtime import Runtime
 from harness.schema.tables import outbox_service
 from harness.store.enqueue import Enqueued, Entry, Steps
@@ -124,7 +125,7 @@ def store_alone(harness: Runtime, captured: Captured) -> None:
 
 def _commit(harness: Runtime, captured: Captured) -> None:
     with without_client_escapes(), harness.database.begin("send") as own:
-        run_steps(harness, own, _insert(harness, captured))
+        execute_steps(harness, DirectSql.of(own), _insert(harness, captured))
     if harness.settings.notify:
         hint_now(harness.database, harness.store.wake.channel, harness.settings.service)
 
