@@ -26,7 +26,7 @@ MAX_ENTRIES = 200
 
 
 @dataclass(slots=True)
-class _Entry:
+class _CacheEntry:
     lock: threading.Lock = field(default_factory=threading.Lock)
     value: Any = None
     until: float = -inf
@@ -44,7 +44,7 @@ class QueryCache:
         after_fork(self._reset)
 
     def _reset(self) -> None:
-        self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()
+        self._entries: OrderedDict[Hashable, _CacheEntry] = OrderedDict()
         self._lock = threading.Lock()
 
     def get[T](self, key: Hashable, query: Callable[[], T], grace: float = 0.0) -> T:
@@ -55,7 +55,7 @@ class QueryCache:
         """
         detect_fork()
         with self._lock:
-            entry = self._entries.setdefault(key, _Entry())
+            entry = self._entries.setdefault(key, _CacheEntry())
             self._entries.move_to_end(key)
             if len(self._entries) > MAX_ENTRIES:
                 self._entries.popitem(last=False)
@@ -71,7 +71,7 @@ class QueryCache:
         return found
 
     @untraced()
-    def _refresh(self, entry: _Entry, query: Callable[[], Any]) -> None:
+    def _refresh(self, entry: _CacheEntry, query: Callable[[], Any]) -> None:
         now = time.monotonic()
         with self._lock:
             in_use = [each for each in self._entries.values() if each is not entry and now < each.until + GRACE]
@@ -83,7 +83,7 @@ class QueryCache:
             entry.lock.release()
 
     @staticmethod
-    def _load(entry: _Entry, query: Callable[[], Any], others: float = 0.0) -> float:
+    def _load(entry: _CacheEntry, query: Callable[[], Any], others: float = 0.0) -> float:
         """Run the query and return its duration. `others` is the total duration of the other queries in use."""
         started = time.monotonic()
         entry.value = query()
