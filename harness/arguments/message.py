@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import date, time
-from typing import Any, cast
+from typing import Any
 
 from harness.arguments import marks
 from harness.core.levels import LEAVES
@@ -151,7 +151,7 @@ def _is_simple(value: object, levels: int = 20) -> bool:
                 return False
         inside = value.values()
     elif type(value) is list or type(value) is tuple:
-        inside = cast(Sequence[object], value)
+        inside = value
     else:
         return type(value) is int and value.bit_length() < MAX_DECIMAL_BITS
     for inner in inside:

@@ -263,7 +263,7 @@ def parse_timestamp(value: Any) -> datetime | None:
     if not isinstance(value, (str, datetime)) or not value:
         return None
     try:
-        plain = isinstance(value, str) and len(value) == _TIME_LENGTH and value[10] == "T" and value.endswith("+00:00")
+        plain = type(value) is str and len(value) == _TIME_LENGTH and value[10] == "T" and value.endswith("+00:00")
         read: datetime = datetime.fromisoformat(str(value)) if plain else maybe_iso8601(value)
         return clamp_time(read if read.tzinfo else read.replace(tzinfo=UTC))
     except ValueError, TypeError, OverflowError, AttributeError:

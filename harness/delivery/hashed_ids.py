@@ -23,9 +23,9 @@ def inherit_hashed_fences(context: Context, deliveries: Iterable[Delivery]) -> N
     Any other hashed job has had no effect, so a resend may run. If it is replayed, it moves to its plain ID first.
     The deliveries have the consumer of `context.delivery`.
     """
-    ids = sorted({each.key.job_id for each in deliveries if _may_have_hashed_fence(context, each)})
-    if not ids:
+    if not (found := {each.key.job_id for each in deliveries if _may_have_hashed_fence(context, each)}):
         return
+    ids = sorted(found)
     store = context.store
     fences = store.fence.table.fullname
     statement = f"""

@@ -26,7 +26,8 @@ def call_handler[T](transaction: JobTransaction, handler: Callable[[Any, Any], T
     transaction.callbacks.job = job
     earlier = transaction.observer.count_callbacks() if transaction.observer and transaction.options.shared else 0
     try:
-        unguard = guard_driver(transaction.raw, guard)
+        is_proxied = transaction.driver is not transaction.raw  # the harness's own connections guard themselves
+        unguard = guard_driver(transaction.driver, guard) if is_proxied else None
         try:
             transaction.resume()
             result = handler(transaction.opened_session, job)

@@ -18,7 +18,10 @@ def watch_log_handlers() -> None:
 
     @wraps(handle)
     def handle_marked(handler: logging.Handler, record: logging.LogRecord) -> Any:
-        with IN_LOG_HANDLER.set(True):
+        token = IN_LOG_HANDLER.set(True)
+        try:
             return handle(handler, record)
+        finally:
+            IN_LOG_HANDLER.reset(token)
 
     logging.Handler.handle = handle_marked  # type: ignore[method-assign,assignment]

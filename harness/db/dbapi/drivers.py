@@ -179,13 +179,11 @@ class ReplicationCheck:
         self._notices.append(getattr(args[-1], "message_primary", None) or str(args[-1]))
 
 
-def guard_driver(connection: Any, guard: TransactionGuard) -> Callable[[], object] | None:
+def guard_driver(driver: Any, guard: TransactionGuard) -> Callable[[], object] | None:
     """Reject `commit()` on the driver's object behind a proxy. Return a function that undoes this, if one is needed.
 
     The tripwire stops only the first COMMIT. A handler that rolled back and went on could commit again.
     """
-    if (driver := unwrap(connection)) is connection:
-        return None
     if is_asyncpg(driver):
         return _guard_asyncpg(strip_proxies(driver), guard)
     if (attributes := getattr(driver, "__dict__", None)) is None:
