@@ -8,6 +8,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cache
 from typing import Any
 
 from psycopg2.extensions import connection as PgConnection
@@ -121,7 +122,8 @@ class AppConnections(ABC):
             return
         with self.take_idle() as taken:
             raw = inspect.unwrap(unwrap(taken))
-            if not _is_driver_connection(raw) or get_status(raw) != TxStatus.IDLE or _get_target(raw) != self._target:
+            kind: Any = type(raw)
+            if not _is_driver_class(kind) or get_status(raw) != TxStatus.IDLE or _get_target(raw) != self._target:
                 yield None
                 return
             before, raw.autocommit = raw.autocommit, True
@@ -171,6 +173,7 @@ def _get_target(raw: Any) -> tuple[object, ...]:
     return info.host, info.port, info.dbname
 
 
-def _is_driver_connection(raw: Any) -> bool:
-    """Return whether `raw` is psycopg's own object. Setting `autocommit` on an unknown proxy might have no effect."""
-    return any(base.__module__.startswith("psycopg") for base in type(raw).__mro__)
+@cache
+def _is_driver_class(kind: type) -> bool:
+    """Return whether a class is psycopg's own. Setting `autocommit` on an unknown proxy might have no effect."""
+    return any(base.__module__.startswith("psycopg") for base in kind.__mro__)
