@@ -19,7 +19,7 @@ from itertools import chain, islice, repeat
 from types import FunctionType, MemberDescriptorType, MethodType
 from typing import Any, NamedTuple
 
-from harness.transaction.guesses.columns import Column, restore_all
+from harness.transaction.guesses.columns import ValueColumn, restore_all
 from harness.transaction.guesses.further import ALLOWANCE, Further
 from harness.transaction.guesses.global_state import Globals
 from harness.transaction.guesses.places import (
@@ -382,7 +382,7 @@ class Snapshot:
         self.callback = callback
         self.where = where
         self._recordings: Sequence[_Recording] = ()
-        self._columns: Sequence[Column] = ()
+        self._columns: Sequence[ValueColumn] = ()
         #: What it shares with the other snapshots of its transaction, once it is taken.
         self.recorded: Recorded | None = None
         self._changes: Sequence[list[Reassignment]] = ()

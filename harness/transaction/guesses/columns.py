@@ -53,7 +53,7 @@ def restore_all(batches: Iterable[Reassignments]) -> Iterator[list[Reassignments
             untouched.write(untouched.new)
 
 
-class Column:
+class ValueColumn:
     """The values under `keys` in `places`, which are either all dictionaries or all objects with slots."""
 
     __slots__ = ("changes", "is_model", "keys", "places", "values")
@@ -66,7 +66,7 @@ class Column:
         #: What the handler has changed since, once `compare` has been called.
         self.changes: Reassignments | None = None
 
-    def is_same(self, other: Column) -> bool:
+    def is_same(self, other: ValueColumn) -> bool:
         """Return whether both have the very same places, keys and values."""
         if len(self.places) != len(other.places) or not are_identical(self.values, other.values):
             return False

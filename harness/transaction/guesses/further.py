@@ -13,7 +13,7 @@ from operator import attrgetter, itemgetter, not_
 from types import FunctionType, MemberDescriptorType, MethodType
 from typing import Any, Protocol
 
-from harness.transaction.guesses.columns import Column
+from harness.transaction.guesses.columns import ValueColumn
 from harness.transaction.guesses.places import DRAINS, LIBRARIES, SAVES, SCALARS, SEQUENCES, are_identical, read
 from harness.transaction.guesses.references import ANY_KEY, Names, is_application_class
 
@@ -45,7 +45,7 @@ class Further:
         self._sizes: list[tuple[list[Any], int]] = []
         self._spent = 0
         self.allowance = allowance
-        self.columns: list[Column] = []
+        self.columns: list[ValueColumn] = []
 
     def record(self, objects: list[Any], long: list[Any], seen: Collection[int], *, skipped_items: int) -> None:
         """Record `objects`, the later items of the `long` collections, and what they lead to but is not `seen`."""
@@ -121,7 +121,7 @@ class Further:
         if not is_application_class(kind):
             used = frozenset(key for key in used if not key.startswith("_"))
         slots = [key for key in used if type(members[key]) is MemberDescriptorType]
-        in_slots = _without_scalars([self._add(Column(objects, [key] * len(objects))) for key in slots])
+        in_slots = _without_scalars([self._add(ValueColumn(objects, [key] * len(objects))) for key in slots])
         if type(read(objects[0], "__dict__")) is not dict:
             return in_slots
         return chain(in_slots, self._record_attributes(kind, objects, used))
@@ -153,7 +153,7 @@ class Further:
             return self._record_models(saved, used)
         self._sizes.append((places, sum(map(len, places))))
         keys = used.intersection(chain.from_iterable(places))
-        return _without_scalars([self._add(Column(places, [key] * len(places))) for key in sorted(keys)])
+        return _without_scalars([self._add(ValueColumn(places, [key] * len(places))) for key in sorted(keys)])
 
     def _record_models(self, places: list[dict[str, Any]], used: frozenset[str]) -> Iterable[Any]:
         """Record all fields of Django models, and their related objects, unless the callback saves them."""
@@ -171,7 +171,7 @@ class Further:
         if len(keys) <= len(places) and len(keys) * len(places) <= 2 * size:  # rows, which have most keys in common
             for key in keys:
                 if key not in skipped:
-                    self._add(Column(places, [key] * len(places), is_model=is_model))
+                    self._add(ValueColumn(places, [key] * len(places), is_model=is_model))
         else:
             owners = list(chain.from_iterable(map(repeat, places, map(len, places), strict=True)))
             self._add_entries(owners, list(chain.from_iterable(map(dict.keys, places))), skipped, is_model=is_model)
@@ -183,9 +183,9 @@ class Further:
             is_kept = list(map(not_, map(skipped.__contains__, keys)))
             places, keys = list(compress(places, is_kept)), list(compress(keys, is_kept))
         if places:
-            self._add(Column(places, keys, is_model=is_model))
+            self._add(ValueColumn(places, keys, is_model=is_model))
 
-    def _add(self, column: Column) -> list[Any]:
+    def _add(self, column: ValueColumn) -> list[Any]:
         """Keep a column, or the previous callback's equal, which is then compared only once. Return its values."""
         earlier = self._earlier[len(self.columns) : len(self.columns) + 1]
         self.columns.append(earlier[0] if earlier and earlier[0].is_same(column) else column)
