@@ -40,7 +40,7 @@ class CountingKey(str):
         """Return whether the entry still has its original value. Note the successor if it does not."""
         if self._place is None:
             return False
-        value = next((value for key, value in list(self._place.items()) if key is self), None)
+        value = self._place.get(_SameKey(self))
         if value is not self.successor:
             self._place, self.successor = None, value
         return self._place is not None
@@ -53,6 +53,19 @@ class CountingKey(str):
     def was_read(self) -> bool:
         """Whether the entry had another lookup than its replacement."""
         return self.lookups > 1
+
+
+class _SameKey:
+    """Finds the entry that has this very key, without being counted. An equal key belongs to a later entry."""
+
+    def __init__(self, key: CountingKey) -> None:
+        self._key = key
+
+    def __hash__(self) -> int:
+        return hash(self._key)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self._key
 
 
 def count_lookups(place: dict[Any, Any], names: set[str]) -> dict[str, CountingKey]:

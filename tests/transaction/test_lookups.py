@@ -18,6 +18,21 @@ def test_counted_dictionary_keeps_its_order_and_can_be_serialized():
     assert list(map(type, place)) == [str, int, str]
 
 
+def test_lookup_does_not_scan_the_dictionary():
+    class Unscanned(dict):
+        def items(self):
+            assert not keys
+            return super().items()
+
+    keys = {}
+    place = Unscanned(price=1)
+    keys = count_lookups(place, {"price"})
+    assert (place["price"], keys["price"].lookups) == (1, 1)
+    del place["price"]
+    place["price"] = 1
+    assert keys["price"].was_deleted()
+
+
 def test_addition_to_a_thread_local_is_told_from_an_assignment():
     local = threading.local()
     local.total = local.tenant = 1
