@@ -77,7 +77,7 @@ class _Entry:
         # An equal collection has the same work again, unless a rollback's listener has just taken an item back.
         if isinstance(value, (*_COLLECTIONS, tuple)) and (key is not None or not is_rollback):
             return len(value) > len(self.committed if self.items is None else self.items)
-        return True
+        return key is None  # a value that follows a deletion or None is a new one, such as the next tenant's ID
 
     def may_be_refilled(self, value: Any) -> bool:
         """Return whether a queue may have been emptied after a rollback, and then given the committed items again."""

@@ -283,6 +283,20 @@ def test_entries_that_no_listener_takes_are_shown_as_committed_and_then_kept(sha
     assert {type(key) for key in session.info if isinstance(key, str)} == {str}
 
 
+@pytest.mark.parametrize("leave", [lambda info: info.pop("tenant"), lambda info: info.update(tenant=None)])
+def test_listener_sees_the_numeric_tenant_of_its_own_commit(shared_shop, leave):
+    def body(shop):
+        with shop.Session() as session:
+            event.listen(session, "after_commit", lambda _: shop.seen.append(session.info["tenant"]))
+            for session.info["tenant"] in 1, 2, 3:
+                session.commit()
+                leave(session.info)
+
+    shared_shop.seen.clear()
+    shared_shop.apply(body)
+    assert shared_shop.seen == [1, 2, 3]
+
+
 def test_running_total_is_shown_once_without_the_part_that_was_rolled_back(shared_shop):
     def body(shop):
         with shop.Session() as session:
