@@ -29,6 +29,10 @@ class DjangoObserver(JobObserver):
         self.tenant_settings.note(sql, traits, None)  # such as those of `harness_on_begin`
         super().before_statement(sql, traits)
 
+    def before_rollback(self) -> None:
+        self._recorded.stop_counting()
+        super().before_rollback()
+
     def after_pause(self) -> None:
         self._recorded = Recorded()
         self._settings.switch(self._scope)

@@ -88,6 +88,9 @@ class JobObserver:
             self._snapshots.pop().settle(compared)
 
     def before_rollback(self) -> None:
+        for snapshot in self._snapshots:
+            if snapshot.recorded is not None:
+                snapshot.recorded.stop_counting()
         # Kept locks have to be released while a pooler still assigns their connection to this job.
         if not self._kept_locks:
             return

@@ -361,7 +361,14 @@ class Recorded:
         self.allowance = ALLOWANCE
         self.further: Further | None = None
         self.replaced = ReplacedLocals()
+        #: The dictionaries of the thread-locals whose lookups are counted, by their ID.
+        self.counted: dict[int, dict[str, Any]] = {}
         self._globals = _NO_GLOBALS
+
+    def stop_counting(self) -> None:
+        """Give the thread-locals their original keys, if no callback is going to run."""
+        while self.counted:
+            count_lookups(self.counted.popitem()[1], set())
 
     def share_globals(self, found: Globals) -> Globals:
         """Return `found`, or the previous snapshot's equal."""
@@ -404,6 +411,8 @@ class Snapshot:
         self._has_models = any(each.has_models for each in self._recordings)
         self._has_models |= any(each.is_model for each in self._columns)
         self._record_thread_locals(self._recordings[-1].names)
+        for place, _ in self._thread_locals:
+            recorded.counted[id(place)] = place
 
     def _record_references(self, recorded: Recorded) -> tuple[list[_Recording], list[FunctionType]]:
         """Record the objects that the callback leads to. Also return the functions among them."""

@@ -14,6 +14,7 @@ import django
 from django.conf import settings
 from sqlalchemy import make_url
 
+from harness import Permanent
 from tests.transaction.libraries.twins import Twins, say
 
 url = make_url(os.environ["DATABASE_URL"])
@@ -307,6 +308,18 @@ def uses_a_numeric_id_between_callbacks_and_in_its_log(job):
         write(str(current.user))
         on_commit(lambda: meter.sign_off())
         get_logger(handler).info("signed off")
+
+
+@program
+def fails_after_a_callback_with_a_current_user(job):
+    current.user = 7
+    on_commit(lambda: None)
+    raise Permanent("no")
+
+
+@program
+def lists_the_types_of_thread_local_keys(job):
+    say(sorted({type(key).__name__ for key in vars(current)}))
 
 
 @program

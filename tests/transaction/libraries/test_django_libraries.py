@@ -78,6 +78,11 @@ def test_counter_that_a_helper_resets_leaves_a_dead_letter(site, name):
     assert "thread-local attribute 'usage'" in site.run(name, "job").error
 
 
+def test_failed_job_leaves_ordinary_keys_in_a_thread_local(site):
+    assert site.run("fails_after_a_callback_with_a_current_user", "job").error
+    assert site.run("lists_the_types_of_thread_local_keys", "plain").said == [["str"]]
+
+
 def test_log_handler_in_the_handlers_thread_rolls_back_without_a_warning(site):
     run = site.run("logs_an_error_and_fails", "job")
     assert ("invalid literal" in run.error, run.rows, run.warnings) == (True, [], [])
