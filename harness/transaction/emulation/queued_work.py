@@ -4,6 +4,9 @@ A plain task's listener empties its queue at each commit. In a job it runs later
 each commit, every entry has therefore either grown or been replaced. One that has grown is shown once, whole, to the
 listeners of the commit at which it began: a listener may have been added only then. One that was replaced is shown
 anew. The entries of a dictionary follow the same rule.
+
+Once a plain value such as a tenant has changed, later work must not meet the earlier value. From then on the growth is
+shown *stepwise*, at the commit that made it.
 """
 
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -19,6 +22,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
 from harness.transaction.before_commit import is_ours
+from harness.transaction.emulation.growth import AddedItems, NextValue
 from harness.transaction.guesses import may_include
 from harness.transaction.lookups import CountingKey, count_lookups, read_uncounted
 
@@ -32,7 +36,7 @@ _ABSENT = object()
 HAS_LISTENERS = object()
 
 #: What the listeners of one commit are shown in a dictionary, by key. None removes the entry.
-type _Changes = dict[Any, _Entry | _Update | None]
+type _Changes = dict[Any, _Entry | _Update | AddedItems | NextValue | None]
 
 
 class UnreadWork(UsageError):
@@ -53,6 +57,8 @@ class _Entry:
     has_ended: bool = False
     #: The items that a rollback has left in the queue.
     after_rollback: list[Any] = field(default_factory=list)
+    #: What it held before its growth was shown stepwise.
+    before_steps: Any = _ABSENT
 
     def is_continued_by(self, value: Any, key: CountingKey | None, *, is_rollback: bool) -> bool:
         """Return whether `value` has what was committed. `key` has counted the entry's lookups, if it could."""
@@ -86,8 +92,19 @@ class _Entry:
         rolled_back = _count_objects(self.after_rollback) - _count_objects(self.items)
         return not rolled_back.keys().isdisjoint(map(id, self.items))
 
+    def take_step(self, value: Any) -> AddedItems | NextValue | None:
+        """Return how a queue or a plain value has grown since the last commit, if it has."""
+        earlier = self.committed if self.items is None else self.items
+        if value is earlier or (self.items is not None and len(value) == len(earlier)):
+            return None
+        if self.before_steps is _ABSENT:
+            self.before_steps = earlier
+        return NextValue(earlier, value) if self.items is None else AddedItems.between(earlier, value)
+
     def build(self) -> Any:
         """Return the application's own object if it holds what was committed, or else a copy that does."""
+        if self.before_steps is not _ABSENT:
+            return self.before_steps
         if self.items is not None:
             return self.committed if _are_identical(self.committed, self.items) else self.items
         if self.entries is None:
@@ -104,6 +121,7 @@ class _Update:
 
     dictionary: Any
     changes: _Changes
+    was_filled: bool
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -132,6 +150,7 @@ class _Entries:
 
     def __init__(self, *, is_nested: bool = False) -> None:
         self._is_nested = is_nested
+        self._has_recorded = False
         self.latest: dict[Any, _Entry] = {}
         #: The first entry under each key of a nested dictionary.
         self.first: dict[Any, _Entry] = {}
@@ -139,7 +158,17 @@ class _Entries:
     def are_in(self, dictionary: dict[Any, Any]) -> bool:
         return dictionary.keys() >= self.latest.keys()
 
-    def record(self, current: dict[Any, Any], keys: dict[str, CountingKey], ambiguous: list[Any]) -> _Changes:
+    def has_new_value(self, current: dict[Any, Any]) -> bool:
+        """Return whether an entry that is no collection has another value than at the last commit."""
+        return any(
+            value is not entry.committed and not isinstance(value, (*_COLLECTIONS, tuple))
+            for key, value in current.items()
+            if (entry := self.latest.get(key)) is not None
+        )
+
+    def record(
+        self, current: dict[Any, Any], keys: dict[str, CountingKey], ambiguous: list[Any], *, is_stepwise: bool
+    ) -> _Changes:
         """Return what a commit's listeners have to be shown. Add the keys of the queues that are `ambiguous`."""
         changes: _Changes = dict.fromkeys(self.latest.keys() - current.keys())
         for key in changes:
@@ -151,16 +180,26 @@ class _Entries:
                 continue
             if entry is None or not entry.is_continued_by(value, keys.get(key), is_rollback=False):
                 entry = self.latest[key] = self._begin(value)
-                (self.first if self._is_nested and key not in self.first else changes)[key] = entry
+                is_first = self._is_nested and key not in self.first and not (is_stepwise and self._has_recorded)
+                (self.first if is_first else changes)[key] = entry
+            elif is_stepwise and self._has_steps(entry) and (step := entry.take_step(value)):
+                changes[key] = step
             if entry.may_be_refilled(value):
                 ambiguous.append(key)
             entry.committed = entry.latest = value
             entry.after_rollback = []
             if entry.items is not None:
                 entry.items = copy(value)
-            elif entry.entries is not None and (inner := entry.entries.record(value, {}, ambiguous)):
-                changes[key] = _Update(value, inner)
+            elif entry.entries is not None:
+                was_filled = bool(entry.entries.latest)
+                if inner := entry.entries.record(value, {}, ambiguous, is_stepwise=is_stepwise):
+                    changes[key] = _Update(value, inner, was_filled)
+        self._has_recorded = True
         return changes
+
+    def _has_steps(self, entry: _Entry) -> bool:
+        """Return whether an entry's growth can be told. Nothing counts the reads of a nested plain value."""
+        return entry.items is not None or (entry.entries is None and not self._is_nested)
 
     def _begin(self, value: Any) -> _Entry:
         if isinstance(value, dict) and not self._is_nested:
@@ -198,17 +237,21 @@ class CommittedQueues:
         #: The number of entries and items at the latest commit, and whether a rollback has followed it.
         self._size = 0
         self._has_rolled_back = False
+        self._is_stepwise = False
         #: For each recorded commit, the changes to `session.info` and to the session's attributes.
         self._commits: deque[tuple[_Changes, _Changes]] = deque()
         self._uncommitted: list[_Uncommitted] = []
-        #: The keys of `session.info` whose dictionary a listener had emptied before it was shown an update.
-        self._drained: set[Any] = set()
+        #: The keys that lead from the session to each entry that a listener had emptied before it was shown more.
+        self._drained: set[tuple[Any, ...]] = set()
 
     def record(self, session: Session) -> list[Any]:
         """Record what the session holds now. Return the keys of the queues whose new items cannot be told."""
         ambiguous: list[Any] = []
-        info = self._info.record(_list_info(session), self._keys, ambiguous)
-        self._commits.append((info, self._attributes.record(_list_attributes(session), {}, ambiguous)))
+        current = _list_info(session)
+        self._is_stepwise = self._is_stepwise or self._info.has_new_value(current)
+        info = self._info.record(current, self._keys, ambiguous, is_stepwise=self._is_stepwise)
+        attributes = self._attributes.record(_list_attributes(session), {}, ambiguous, is_stepwise=self._is_stepwise)
+        self._commits.append((info, attributes))
         self._count_lookups(session)
         self._size = _count_all(session) if self.has_entries else 0
         self._has_rolled_back = False
@@ -246,11 +289,27 @@ class CommittedQueues:
             self._hide(session.info, _list_info(session), self._info.latest)
             self._hide(vars(session), _list_attributes(session), self._attributes.latest)
             self._info, self._attributes = _Entries(), _Entries()
+            self._is_stepwise = False
         info, attributes = self._commits.popleft()
-        updated = (key for key, change in info.items() if isinstance(change, _Update))
-        self._drained.update(key for key in updated if not session.info.get(key))
-        _apply(session.info, info)
-        _apply(vars(session), attributes)
+        self._apply(session.info, info, ("info",))
+        self._apply(vars(session), attributes, ())
+
+    def _apply(self, place: dict[Any, Any], changes: _Changes, path: tuple[Any, ...]) -> None:
+        for key, change in changes.items():
+            if change is None:
+                place.pop(key, None)
+            elif isinstance(change, _Entry):
+                place[key] = change.build()
+            else:
+                if change.was_filled and not place.get(key):
+                    self._drained.add((*path, key))
+                if not isinstance(change, _Update):
+                    place[key] = change.add_to(place.get(key))
+                    continue
+                if not isinstance(place.get(key), dict) and any(change.changes.values()):
+                    place[key] = _copy_with(change.dictionary, {})
+                if isinstance(place.get(key), dict):
+                    self._apply(place[key], change.changes, (*path, key))
 
     def _hide(self, place: dict[Any, Any], current: dict[Any, Any], committed: dict[Any, _Entry]) -> None:
         for key in current.keys() | committed.keys():
@@ -267,18 +326,18 @@ class CommittedQueues:
         """Return the entries that no commit has covered, if the last listener has run.
 
         Raises:
-            UnreadWork: The listener that emptied a dictionary has not taken its later values.
+            UnreadWork: The listener that emptied an entry has not taken its later values.
         """
         if self._commits:
             return
-        unread = [key for key in self._drained if session.info.get(key)]
+        unread = [path[-1] for path in self._drained if _find(vars(session), path)]
         self._drained.clear()
         while self._uncommitted:
             self._uncommitted.pop().put_back()
         if unread:
             raise UnreadWork(
-                f"An entry of session.info[{unread[0]!r}] was overwritten after a commit, and no after_commit listener "
-                "has taken its later value. Keep the listener for every commit, or pass atomic=False"
+                f"The session's entry {unread[0]!r} got more work after a commit, and no after_commit listener has "
+                "taken it. Keep the listener for every commit, or pass atomic=False"
             )
 
     @property
@@ -329,17 +388,11 @@ def _list_own_attributes() -> frozenset[str]:
     return frozenset(vars(Session()))
 
 
-def _apply(place: dict[Any, Any], changes: _Changes) -> None:
-    for key, change in changes.items():
-        if change is None:
-            place.pop(key, None)
-        elif isinstance(change, _Entry):
-            place[key] = change.build()
-        elif isinstance(place.get(key), dict):
-            _apply(place[key], change.changes)
-        elif any(change.changes.values()):
-            place[key] = _copy_with(change.dictionary, {})
-            _apply(place[key], change.changes)
+def _find(place: Any, path: tuple[Any, ...]) -> Any:
+    """Return the entry to which the keys lead through nested dictionaries, or None."""
+    for key in path:
+        place = place.get(key) if isinstance(place, dict) else None
+    return place
 
 
 def _copy_with(dictionary: Any, contents: dict[Any, Any]) -> Any:

@@ -3,6 +3,7 @@
 import logging
 from collections import deque
 from contextlib import suppress
+from copy import deepcopy
 from uuid import uuid4
 
 import pytest
@@ -295,6 +296,65 @@ def test_listener_sees_the_numeric_tenant_of_its_own_commit(shared_shop, leave):
     shared_shop.seen.clear()
     shared_shop.apply(body)
     assert shared_shop.seen == [1, 2, 3]
+
+
+def ship_for_tenants(shop, add, tenants, orders, take):
+    """Switch the tenant, which each statement reads, before each order. A negative order is rolled back."""
+
+    def ship(session):
+        shop.seen.append((session.info["tenant"], deepcopy(session.info.get("work")) or None))
+        take(session)
+
+    shop.seen.clear()
+    with shop.Session() as session:
+        event.listen(session, "after_commit", ship)
+        event.listen(session, "after_rollback", take)
+        for tenant, order in zip(tenants, orders, strict=True):
+            session.info.get("tenant")
+            session.info["tenant"] = tenant
+            session.connection()
+            if order:
+                add(session.info, abs(order))
+            session.rollback() if order < 0 else session.commit()
+
+
+TENANT_ADDITIONS = {
+    **{how: ADDITIONS[how] for how in ("appended", "rebuilt list", "rebuilt tuple")},
+    **{how: DISTINCT_ADDITIONS[how] for how in ("new entry", "rebuilt dictionary")},
+    "set": lambda info, order: info.setdefault("work", set()).add(order),
+    "nested list": lambda info, order: info.setdefault("work", {}).setdefault("mails", []).append(order),
+    "total": lambda info, order: info.update(work=info.get("work", 0) + order),
+}
+TAKING = {"pop": lambda session: session.info.pop("work", None), "empty": empty, "leave": id}
+
+
+@pytest.mark.parametrize(
+    ("tenants", "orders"), [("abbcd", (1, 2, 3, -4, 5)), ((1, 2, 2, 3, 10), (1, 0, 3, 4, 5))], ids=["names", "numbers"]
+)
+@pytest.mark.parametrize("take", TAKING)
+@pytest.mark.parametrize("how", TENANT_ADDITIONS)
+def test_listener_gets_each_tenants_work_under_that_tenant(shared_shop, caplog, how, take, tenants, orders):
+    def body(shop):
+        ship_for_tenants(shop, TENANT_ADDITIONS[how], tenants, orders, TAKING[take])
+
+    body(shared_shop)
+    plain = list(shared_shop.seen)
+    shared_shop.apply(body)
+    assert (shared_shop.seen, "UnreadWork" in caplog.text) == (plain, False)
+
+
+def test_listener_that_is_added_with_its_queue_fails_for_the_next_tenant(shared_shop, caplog):
+    def body(shop):
+        with shop.Session() as session:
+            for session.info["tenant"] in "ab":
+                if "work" not in session.info:
+                    event.listen(session, "after_commit", lambda _: shop.seen.append(_.info.pop("work")), once=True)
+                session.info.setdefault("work", []).append(session.info["tenant"])
+                session.commit()
+
+    shared_shop.seen.clear()
+    shared_shop.apply(body)
+    assert (shared_shop.seen, "raised UnreadWork" in caplog.text) == ([["a"]], True)
 
 
 def test_running_total_is_shown_once_without_the_part_that_was_rolled_back(shared_shop):
