@@ -299,18 +299,18 @@ def test_worker_that_holds_a_message_for_a_silent_server_exits_at_sigterm(
             worker.start()
 
             def fall_silent_at_the_fence(link: Link, data: bytes) -> None:
-                if b"held" in data:
+                if b"'silenced'" in data:
                     proxy.accepting.clear()
                     proxy.shut_open_links()
 
             proxy.on_request = fall_silent_at_the_fence
-            sender.send_task("credit", task_id="held", time_limit=600, soft_time_limit=500)
+            sender.send_task("credit", task_id="silenced", time_limit=600, soft_time_limit=500)
             until(lambda: not proxy.accepting.is_set())
             worker.terminate()
             assert worker.process.wait(30) == 0
         finally:
             worker.end()
-    assert (messages(redis_url), state.effects("held")) == (1, 0)
+    assert (messages(redis_url), state.effects("silenced")) == (1, 0)
 
 
 def test_stopping_worker_waits_for_a_silent_queue_only_once(database: str, state: State, tmp_path: Path) -> None:
