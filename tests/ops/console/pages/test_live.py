@@ -105,6 +105,7 @@ def test_every_live_page_equals_a_reload_after_each_kind_of_change(console, plac
     }
     seen = {path: set() for path in paths}
     for name, change in changes.items():
+        report(place, versions={})  # or this worker turns unhealthy between two renderings
         change()
         count_causes(place.database, place.store, SERVICE)
         console.app.state.access.cache.clear()
