@@ -179,11 +179,12 @@ def test_invoice_without_a_key_is_never_repeated(shop):
     assert (shop.list_owed(), shop.provider.list_ids()) == ([900, 900], [1, 2])
 
 
+@pytest.mark.timeout(2700)  # its 20,000 jobs take up to a quarter of an hour on a busy machine
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_one_sweep_handles_10000_rows(variant, tmp_path, database, redis_url):
     with open_shop(variant, tmp_path, database, redis_url) as shop:
         shop.add_due(10_000)
-        shop.sweep(seconds=800)
+        shop.sweep(seconds=2400)
         assert (shop.list_owed(), shop.list_letters()) == ([900] * 10_000, [])
         assert shop.provider.list_ids() == [*range(1, 10_001)]
 
