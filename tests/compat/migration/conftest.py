@@ -3,7 +3,7 @@ import pytest
 from tests.compat.migration.releases import LAST, NoRelease, released
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def last(tmp_path_factory):
     """Return the source tree of the last release."""
     try:
