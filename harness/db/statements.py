@@ -69,7 +69,7 @@ class Traits(NamedTuple):
 
 _FLAGS = re.IGNORECASE | re.DOTALL
 #: Comments, string literals, quoted identifiers and dollar-quoted bodies.
-_OPAQUE = re.compile(
+OPAQUE = re.compile(
     r"""--[^\n]*|/\*.*?\*/|(?<![\w$])E'(?:[^'\\]+|\\.|'')*+'|'[^']*'|"[^"]*"|(?<![\w$])\$((?!\d)\w*)\$.*?\$\1\$""",
     _FLAGS,
 )
@@ -120,7 +120,7 @@ def quote_literal(value: str) -> str:
 
 
 def _inspect(sql: str) -> Traits:
-    code = _OPAQUE.sub(" ", sql).lower()
+    code = OPAQUE.sub(" ", sql).lower()
     effect = Effect.none
     if _ENDS.search(code):
         effect = Effect.ends_transaction

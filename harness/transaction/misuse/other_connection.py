@@ -106,8 +106,8 @@ class OtherConnection:
         traits = inspect_sql(sql)
         if _HAS_OWN_IDS.get() and mentions(sql, "inbox"):
             return execute()
-        if self.vendor is not None and traits.writes:
-            self._check_vendor_write(self.vendor, sql)
+        if self.vendor is not None:
+            self._check_vendor_statement(self.vendor, sql)
             return execute()
         if self.thread_context is not None:
             return self._send_in_thread(sql, parameters, execute)
@@ -266,8 +266,8 @@ class OtherConnection:
             return True
         return IN_LOG_HANDLER.get() or is_bookkeeping(tables) or self._is_declared_effect()
 
-    def _check_vendor_write(self, vendor: OtherVendor, sql: str) -> None:
-        durability = vendor.note_write(sql)
+    def _check_vendor_statement(self, vendor: OtherVendor, sql: str) -> None:
+        durability = vendor.note_statement(sql)
         if durability is Durability.none or self._may_write(find_target(sql)):
             return
         if durability is Durability.lasting:

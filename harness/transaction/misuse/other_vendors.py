@@ -1,18 +1,24 @@
 """Decide what a job's write means in a database other than PostgreSQL, which cannot hold a fence or be asked."""
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
 from sqlalchemy import Connection
 
-from harness.db.statements import inspect_sql
+from harness.db.statements import OPAQUE, inspect_sql
 
 #: These run inside the process, so a database may be no more than a file that the job builds.
 _EMBEDDED = ("sqlite", "duckdb")
 _TEMPORARY_TABLES = "harness_temporary_tables"
 _FLAGS = re.IGNORECASE | re.DOTALL
+#: MySQL's comments, strings and quoted names. Any string has escapes, # starts a comment, and a bare -- starts none.
+_MYSQL_OPAQUE = re.compile(
+    r"""(?:#|--(?=\s))[^\n]*|--|/\*.*?\*/|'(?:[^'\\]+|\\.)*+'|"(?:[^"\\]+|\\.)*+"|`[^`]*`""", _FLAGS
+)
+_MYSQL = ("mysql", "mariadb")
 _NAME = r"""(?P<name>[\w.#$`"\[\]]+)"""
 _CREATES_TEMPORARY = re.compile(
     rf"\s*CREATE\s+(?:OR\s+REPLACE\s+)?(?:LOCAL\s+)?(?:TEMP|TEMPORARY|VOLATILE)\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?{_NAME}",
@@ -23,7 +29,7 @@ _CHANGES_ONE_TABLE = tuple(
     re.compile(rf"\s*{pattern}", _FLAGS)
     for pattern in (
         rf"(?:INSERT|REPLACE)\s+(?:IGNORE\s+|OR\s+\w+\s+)?(?:INTO\s+)?{_NAME}",
-        rf"UPDATE\s+{_NAME}\s+(?:AS\s+\w+\s+)?SET\b",
+        rf"UPDATE\s+{_NAME}\s+(?:(?:AS\s+)?\w+\s+)?SET\b",
         rf"(?:DELETE\s+FROM|TRUNCATE(?:\s+TABLE)?|(?:ALTER|CREATE)\s+TABLE|DROP\s+TABLE(?:\s+IF\s+EXISTS)?)\s+{_NAME}"
         r"(?![\w.#$`\"\[\]]|\s*,)",
         rf"CREATE\s+(?:UNIQUE\s+)?INDEX\s+\S+\s+ON\s+{_NAME}",
@@ -48,12 +54,12 @@ class OtherVendor:
 
     Attributes:
         name: SQLAlchemy's name of the dialect, or Django's of the vendor.
-        temporary_tables: The names of those that jobs have created on the connection.
+        get_temporary_tables: Returns the names of those that jobs have created on the connection.
     """
 
     name: str
     is_in_memory: bool
-    temporary_tables: set[str]
+    get_temporary_tables: Callable[[], set[str]]
 
     @classmethod
     def of_sqlalchemy(cls, connection: Connection) -> OtherVendor | None:
@@ -62,7 +68,8 @@ class OtherVendor:
             return None
         url = connection.engine.url
         is_in_memory = _names_memory(url.database) or url.query.get("mode") == "memory"
-        return cls(name, is_in_memory, connection.info.setdefault(_TEMPORARY_TABLES, set()))
+        # The connection on which a dialect sends its first queries has no `info`.
+        return cls(name, is_in_memory, lambda: connection.info.setdefault(_TEMPORARY_TABLES, set()))
 
     @classmethod
     def of_django(cls, wrapper: Any) -> OtherVendor | None:
@@ -72,13 +79,16 @@ class OtherVendor:
         raw, tables = vars(wrapper).get(_TEMPORARY_TABLES, (None, None))
         if tables is None or raw is not wrapper.connection:
             _, tables = vars(wrapper)[_TEMPORARY_TABLES] = wrapper.connection, set[str]()
-        return cls(wrapper.vendor, _names_memory(str(wrapper.settings_dict["NAME"])), tables)
+        return cls(wrapper.vendor, _names_memory(str(wrapper.settings_dict["NAME"])), lambda: tables)
 
-    def note_write(self, sql: str) -> Durability:
-        """Record a statement that looks like a write, and return whether it lasts."""
+    def note_statement(self, sql: str) -> Durability:
+        """Record a statement, and return whether it changes anything that lasts."""
         if self.name in _EMBEDDED and self.is_in_memory:
             return Durability.none
-        code = inspect_sql(sql).code.strip()
+        sql = (_MYSQL_OPAQUE if self.name in _MYSQL else OPAQUE).sub(_simplify, sql)
+        if not (traits := inspect_sql(sql)).writes:
+            return Durability.none
+        code = traits.code.strip()
         if ";" not in code.rstrip("; \n"):
             if _CHANGES_ONLY_SESSION.match(code) or self._note_temporary_table(sql, is_dropped=code.startswith("drop")):
                 return Durability.none
@@ -88,17 +98,25 @@ class OtherVendor:
 
     def _note_temporary_table(self, sql: str, *, is_dropped: bool) -> bool:
         """Return whether a statement changes only a temporary table."""
+        temporary_tables = self.get_temporary_tables()
         if created := _CREATES_TEMPORARY.match(sql):
-            self.temporary_tables.add(_unquote(created["name"]))
+            temporary_tables.add(_unquote(created["name"]))
             return True
         found = next(filter(None, (pattern.match(sql) for pattern in _CHANGES_ONE_TABLE)), None)
         if found is None:
             return False
         name = _unquote(found["name"])
-        is_temporary = name in self.temporary_tables or name.startswith("#")  # as in SQL Server
+        is_temporary = name in temporary_tables or name.startswith("#")  # as in SQL Server
         if is_dropped:
-            self.temporary_tables.discard(name)
+            temporary_tables.discard(name)
         return is_temporary
+
+
+def _simplify(token: re.Match[str]) -> str:
+    """Blank a comment or a string, and spell a quoted name so that PostgreSQL's rules find its end."""
+    if not token[0].startswith(('"', "`")):
+        return " "
+    return '"' + re.sub(r"[^\w#$]", "_", token[0][1:-1]) + '"'
 
 
 def _names_memory(database: str | None) -> bool:

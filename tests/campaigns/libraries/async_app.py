@@ -126,6 +126,12 @@ async def pandas_to_sql(job):
 
 
 @program
+async def mysql_read_on_a_new_engine(job):
+    with create_engine(mysql.url, poolclass=NullPool).connect() as legacy:
+        say(legacy.exec_driver_sql(r"SELECT 'it\'s read; update nothing' # a report; do not cache").scalar())
+
+
+@program
 async def mysql_insert_through_sqlalchemy(job):
     with mysql.begin() as legacy:
         legacy.execute(text("INSERT INTO shop.posts VALUES (1, 'posted')"))
