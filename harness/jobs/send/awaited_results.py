@@ -70,7 +70,7 @@ def _release(result: Any) -> None:
     for sender in {*own, *getattr(first, _CREATED_IN, ())}:
         if not (sender.name and sender.sends and sender.is_open):
             continue
-        sends = {sender.sends[each] for each in _list_ids(result) if each in sender.sends}
+        sends = {send for each in _list_ids(result) for send in sender.sends.get(each, ())}
         for send in sends - sender.released:
             with best_effort():
                 release(Runtime.of(result.app), sender, send, is_own=sender in own)

@@ -13,7 +13,7 @@ from harness.jobs.send.awaited_results import watch_results
 from harness.jobs.send.outside_sends import check_outside_send
 from harness.jobs.send.send_checks import reject_own_id
 from harness.jobs.send.senders.in_sqlalchemy import watch_transactions
-from harness.jobs.send.senders.messages import name_senders
+from harness.jobs.send.senders.messages import list_later_ids, name_senders
 from harness.transaction.transaction import CURRENT
 
 #: The number of positional arguments of `send_task` between the name and `task_id`.
@@ -44,7 +44,7 @@ def wrap_send_task() -> None:
         sends = name_senders(app, name, positional, options)
         result = original(app, name, *positional, **options)
         for sender, send in sends:
-            sender.sends[result.id] = send
+            sender.note_results(send, [result.id, *list_later_ids(options)])
         return result
 
     Celery.send_task = send_task

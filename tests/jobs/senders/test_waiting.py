@@ -85,6 +85,21 @@ def test_get_ends_the_wait_of_a_canvas(site, session, order_id, shape):
     assert site.list_seen(order_id) == [None]
 
 
+@pytest.mark.parametrize("shape", [shape for shape in SHAPES if shape != "group"])
+def test_get_ends_the_wait_of_a_canvas_by_its_id_alone(site, session, order_id, shape):
+    last_id = build_canvas(site, shape, order_id).delay().id
+    site.harness.app.AsyncResult(last_id).get(timeout=60)
+    assert site.list_seen(order_id) == [None]
+
+
+def test_get_ends_the_wait_of_the_job_before_a_callback(site, session, order_id):
+    callback = site.tasks["nothing"].si()
+    result = callback.freeze()
+    site.tasks["ship"].apply_async([order_id], link=callback)
+    result.get(timeout=60)
+    assert site.list_seen(order_id) == [None]
+
+
 def test_job_that_is_sent_by_name_waits(site, session, order_id):
     site.harness.app.send_task("ship", [order_id], task_id=order_id)
     site.wait_until_parked(order_id)

@@ -76,6 +76,11 @@ def name_senders(app: Celery, name: str, args: list[Any], options: dict[str, Any
     return sends
 
 
+def list_later_ids(options: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the IDs that the steps after a send already have. A sender may wait for one of them by its ID alone."""
+    return _list_ids([options.get(key) for key in _LATER_STEPS])
+
+
 def _keep_named(app: Celery, transactions: list[SenderTransaction], *, may_connect: bool) -> list[SenderTransaction]:
     """Return the transactions that have written. A caller that holds a producer must not wait for a connection too."""
     named = []
@@ -108,6 +113,17 @@ def _has_job(tasks: Mapping[str, Any], step: Any) -> bool:
         return any(_has_job(tasks, each) for each in step or ())
     options, members = _list_parts(step)
     return is_job(tasks.get(step["task"])) or _has_job(tasks, [*options.values(), *members.values()])
+
+
+def _list_ids(step: Any) -> Iterator[str]:
+    if isinstance(step, Mapping):
+        if task_id := (step.get("options") or {}).get("task_id"):
+            yield task_id
+        options, members = _list_parts(step)
+        yield from _list_ids([*options.values(), *members.values()])
+    elif isinstance(step, list | tuple):
+        for each in step:
+            yield from _list_ids(each)
 
 
 def _name_in(tasks: Mapping[str, Any], step: Any, names: list[str]) -> Any:

@@ -1,7 +1,7 @@
 """Track one open transaction of the application."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from harness.core.errors import HarnessError
@@ -38,20 +38,27 @@ class SenderTransaction(ABC):
     is_reused = False
 
     def __init__(self) -> None:
-        #: The number of the send that each task ID and group ID belongs to.
-        self.sends: dict[str, int] = {}
+        #: For each task ID and group ID, the numbers of the sends that its result needs.
+        self.sends: dict[str, set[int]] = {}
         #: The sends whose jobs no longer wait.
         self.released: set[int] = set()
+        self._groups: dict[str, int] = {}
         self._count = 0
 
     def count_send(self, group_id: str | None) -> int:
         """Return the number of a send. The members of a group share theirs."""
-        if group_id in self.sends:
-            return self.sends[group_id]
+        if group_id in self._groups:
+            return self._groups[group_id]
         self._count = min(self._count + 1, LAST_SEND)
         if group_id:
-            self.sends[group_id] = self._count
+            self._groups[group_id] = self._count
+            self.note_results(self._count, [group_id])
         return self._count
+
+    def note_results(self, send: int, result_ids: Iterable[str]) -> None:
+        """Record that these results are not ready before the jobs of a send have run."""
+        for result_id in result_ids:
+            self.sends.setdefault(result_id, set()).add(send)
 
     @property
     @abstractmethod
