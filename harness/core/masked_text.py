@@ -32,7 +32,7 @@ def reject_masked(task: str, arguments: Any) -> None:
             raise UsageError(
                 f"{task}: an argument comes from a dead letter's payload, in which its secret is masked. Nothing was "
                 "sent. To run that job with its real arguments, call harness.dead_letters().replay(). Otherwise pass "
-                "the real value at each place in the dead letter's masked_arguments."
+                "the real value at each place in the dead letter's masked_arguments, or str(value) to send the mask."
             )
         if id(value) not in seen and (parts := _list_parts(value)):
             seen[id(value)] = value

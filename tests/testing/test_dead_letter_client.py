@@ -175,7 +175,8 @@ def test_masked_value_cannot_be_sent_but_equal_text_can(harness, harness_jobs, h
         with pytest.raises(UsageError, match="its secret is masked"):
             send()
     sync.delay(json.loads(json.dumps(masked)))
-    assert len(harness_jobs.drain()) == 1
+    sync.delay(str(masked))
+    assert len(harness_jobs.drain()) == 2
 
 
 def test_replay_loop_over_one_key_writes_the_newest_state_last(harness, harness_jobs, harness_session):
