@@ -78,9 +78,9 @@ class OrderShop(Site):
         self.sent.append(Sent(case, sender, job_id, queue, order))
         return self.sent[-1]
 
-    def send_cases(self, queue):
-        """Send every case from both versions, with both types of ID. The old `enqueue` raises for an integer."""
-        for case in product(CASES, VERSIONS, (str, int)):
+    def send_cases(self, sender, *, queue):
+        """Send every case with both types of ID. The old `enqueue` raises for an integer."""
+        for case in product(CASES, [sender], (str, int)):
             if case != ("enqueued", "old", int):
                 self.send(*case, queue)
 

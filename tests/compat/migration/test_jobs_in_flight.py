@@ -6,7 +6,7 @@ That release sets every field of a model, rejects an integer ID, and never prune
 import pytest
 
 from harness.schema import migrations
-from tests.compat.migration.in_flight import FIELDS, OLD, VERSIONS, OrderShop
+from tests.compat.migration.in_flight import FIELDS, OLD, OrderShop
 from tests.compat.migration.releases import EVERY_REVISION, released, this
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
@@ -16,35 +16,34 @@ __test__ = EVERY_REVISION
 
 
 @pytest.mark.parametrize("broker", ["redis", "harness://"])
-def test_rolling_upgrade_accounts_for_every_job(broker, empty_database, redis_url, tmp_path):
-    """Each version consumes a queue of its name, and both consume `shop`. The old one is elected first."""
-    releases = {"old": released(OLD.name, tmp_path), "new": this()}
+def test_upgrade_accounts_for_every_job(broker, empty_database, redis_url, tmp_path):
+    """Only the last release may run beside this one, so the old worker stops before the migration."""
+    release = released(OLD.name, tmp_path)
     with OrderShop(empty_database, redis_url if broker == "redis" else broker, tmp_path) as shop:
-        shop.clients = {name: shop.start_client(release) for name, release in releases.items()}
-        old = shop.start_worker(releases["old"], "old,shop", 1)
-        shop.start_worker(releases["new"], "new,shop", 1)
-        for queue in VERSIONS:
-            shop.send_cases(queue)
+        shop.clients["old"] = shop.start_client(release)
+        old = shop.start_worker(release, "old,shop", 1)
+        shop.send_cases("old", queue="old")
         shop.wait_for_first_outcomes()
-
-        # The other producer sends each job again, to the other worker.
-        other = {"old": "new", "new": "old"}
-        for job in shop.sent:
-            if job.case in ("plain", "fresh", "retried", "expired"):
-                shop.resend(job, other[job.sender], other[job.queue])
+        handled = [*shop.sent]
 
         # The old worker stops with one job running, and others prefetched or still in the queues.
-        running = [shop.send("plain", "new", int, queue, held=True) for queue in VERSIONS]
-        for job in running:
-            assert shop.wait_for_start(job.name) == releases[job.queue].tree
-        shop.send_cases("shop")
-        shop.send_cases("later")
+        running = shop.send("plain", "old", str, "old", held=True)
+        assert shop.wait_for_start(running.name) == release.tree
+        shop.send_cases("old", queue="shop")
+        shop.send_cases("old", queue="new")
         old.terminate()
         until(lambda: "Warm shutdown" in old.log.read_text(), 120, "the old worker is stopping")
-        shop.gates.open(*(job.name for job in running))
+        shop.gates.open(running.name)
         assert old.wait(120) == 0
-        migrations.upgrade(empty_database)  # only the last release's workers may run after this
-        shop.start_worker(releases["new"], "old,later", 1)
+        migrations.upgrade(empty_database)
+
+        shop.clients["new"] = shop.start_client(this())
+        shop.start_worker(this(), "new,shop", 1)
+        shop.start_worker(this(), "old", 1)
+        shop.send_cases("new", queue="new")
+        for job in handled:
+            if job.case in ("plain", "fresh", "retried", "expired"):
+                shop.resend(job, "new", "new")
 
         failed = [job for job in shop.sent if job.case == "failed"]
         shop.wait_for(lambda: [job.name for job in failed if not job.keys & shop.list_letters().keys()], [])
