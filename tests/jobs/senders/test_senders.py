@@ -172,6 +172,39 @@ def test_django_senders(site, driver):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_leaked_session_is_ignored_if_flask_is_imported_after_the_first_transaction(site, order_id):
+    program = f"""
+from sqlalchemy import text
+from tests.jobs.senders import shop
+
+app = shop.build({site.database!r}, {site.broker!r}).app
+with app.engine.begin() as connection:
+    connection.execute(text("SELECT 1"))
+
+from flask import Flask
+
+web, leaked = Flask("shop"), app.engine.connect()
+
+@web.post("/leak")
+def leak():
+    leaked.execute(text("INSERT INTO orders VALUES ('{order_id}', 'new')"))
+    return ""
+
+@web.post("/order")
+def order():
+    return app.tasks["ship"].delay("{order_id}").id
+
+assert [web.test_client().post(path).status_code for path in ("/leak", "/order")] == [200, 200]
+input()
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, cwd=ROOT) as sender:
+        try:
+            assert site.wait_until_seen(order_id) == [None]
+        finally:
+            sender.communicate(b"\n")
+    assert sender.returncode == 0
+
+
 def test_lazy_job_waits_at_its_first_send(site, order_id):
     program = f"""
 from celery import Celery

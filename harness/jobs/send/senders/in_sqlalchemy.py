@@ -7,8 +7,9 @@ context has used a transaction if it has run a statement in it, or has added, ch
 import sys
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from functools import wraps
+from functools import cache, wraps
 from threading import get_ident
+from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -29,6 +30,7 @@ from harness.transaction.transaction import CURRENT
 
 type _Transaction = SessionTransaction | RootTransaction
 
+_REQUEST_SIGNALS = ("flask.signals", "django.core.signals")
 _USED: ContextVar[tuple[SqlAlchemySender, ...]] = ContextVar("harness_used_transactions", default=())
 #: A session's transaction and those of its connections have one value.
 _known: WeakKeyDictionary[_Transaction, SqlAlchemySender] = WeakKeyDictionary()
@@ -172,7 +174,8 @@ def _note(transaction: _Transaction) -> SqlAlchemySender:
         sender = _known[transaction] = SqlAlchemySender(transaction)
     if sender not in (used := _USED.get()):
         _USED.set((*(each for each in used if each.is_open), sender))
-        _watch_requests()
+        for module in filter(None, map(sys.modules.get, _REQUEST_SIGNALS)):  # an app may import its framework late
+            _watch_requests(module)
         if (task := get_current_worker_task()) is not None and not (is_job(task) and task.spec.atomic):
             _watch_tasks()
     return sender
@@ -186,10 +189,9 @@ def _watch_tasks() -> None:
     signals.task_prerun.connect(_forget_before_task)
 
 
-@run_once
-def _watch_requests() -> None:
-    for module in filter(None, map(sys.modules.get, ("flask.signals", "django.core.signals"))):
-        module.request_started.connect(_forget)
+@cache
+def _watch_requests(module: ModuleType) -> None:
+    module.request_started.connect(_forget)
 
 
 def _forget_before_task(task: Any, **_: Any) -> None:
