@@ -45,7 +45,9 @@ PATCHES = (
         "A process with a job; notes the transactions that a context has used",
     ),
     Patch(["canvas/django_chords.py"], "The chord counter of django-celery-results", "The backend's class"),
-    Patch(["brokers/install.py"], "The class of `app.amqp`", "The app"),
+    Patch(
+        ["brokers/install.py", "worker/pool/sentry_broker.py"], "The class of `app.amqp`; `app.connection`", "The app"
+    ),
     Patch(
         ["jobs/beat.py", "jobs/bases.py"],
         "The scheduler's class and `apply_async`; a job's base classes",
@@ -215,6 +217,7 @@ INSPECTIONS = (
         "The bytecode of such a callback and of the handler's stack, for a global that changes between them",
     ),
     Inspection(["transaction/sqlalchemy/connector.py"], "The closure that holds an engine's `connect_args`"),
+    Inspection(["canvas/redis_results.py"], "The closure of Sentry's Redis wrapper, to skip it in an unsampled trace"),
     Inspection(["jobs/send/caller.py"], "zope.sqlalchemy's list of joined sessions, to mark one as changed"),
     Inspection(["jobs/transactions.py"], "A handler's bytecode, for `job.commit()` where it cannot work"),
     Inspection(

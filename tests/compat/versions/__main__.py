@@ -69,9 +69,11 @@ LONG = (
     "tests/transport",
     # Some lanes have sentry-sdk 2, and others 3.
     "tests/brokers/test_sentry_first.py",
+    "tests/canvas/test_sentry_redis.py",
     "tests/features/bundles/test_bundles_in_production.py"
     "::test_sentry_error_from_a_shared_transaction_has_the_jobs_own_breadcrumbs",
     "tests/ops/console/test_hidden_values.py::test_names_that_sentry_scrubs_are_masked",
+    "tests/worker/pool/test_sentry_broker.py",
     "tests/worker/pool/test_observers.py::test_sentry_has_one_event_per_dead_letter",
     "tests/observe/test_tracers.py::test_background_work_adds_no_traces[sentry-prefork-job]",
 )
