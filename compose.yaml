@@ -5,7 +5,7 @@
 name: github-ledger
 
 x-app: &app
-  image: github-ledger:0.13.0
+  image: github-ledger:0.14.0
   build:
     context: .
     dockerfile: Containerfile

@@ -18,13 +18,13 @@ spec:
       # harness's tables.
       initContainers:
         - name: ledger
-          image: github-ledger:0.13.0
+          image: github-ledger:0.14.0
           command: [python, -m, examples.github_ledger.open, octocat/hello-world]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 100m, memory: 256Mi}}
       containers:
         - name: migrate
-          image: github-ledger:0.13.0
+          image: github-ledger:0.14.0
           args: [harness, migrate]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 100m, memory: 256Mi}}
@@ -45,7 +45,7 @@ spec:
       terminationGracePeriodSeconds: 330
       containers:
         - name: worker
-          image: github-ledger:0.13.0
+          image: github-ledger:0.14.0
           args: [worker, --loglevel=INFO, --concurrency=2]
           envFrom: [{secretRef: {name: ledger}}]
           # Any worker may be elected, and then runs the relay and the watch beside its two pool processes.
@@ -89,7 +89,7 @@ spec:
       volumes: [{name: schedule, persistentVolumeClaim: {claimName: ledger-beat}}]
       containers:
         - name: beat
-          image: github-ledger:0.13.0
+          image: github-ledger:0.14.0
           args: [beat, --loglevel=INFO, --schedule=/var/lib/beat/schedule]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 50m, memory: 256Mi}}
@@ -109,7 +109,7 @@ spec:
     spec:
       containers:
         - name: console
-          image: github-ledger:0.13.0
+          image: github-ledger:0.14.0
           args: [harness, console]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 100m, memory: 256Mi}}
@@ -129,7 +129,7 @@ spec:
     spec:
       containers:
         - name: metrics
-          image: github-ledger:0.13.0
+          image: github-ledger:0.14.0
           args: [harness, metrics, --host=0.0.0.0, --port=9808]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 50m, memory: 256Mi}}
