@@ -32,6 +32,7 @@ from tests.rigs.servers import (
     RabbitMQ,
     Servers,
     Service,
+    Template,
     Valkey,
     pgbouncer_missing,
     prometheus_missing,
@@ -188,9 +189,15 @@ def _close_redis_sockets() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def servers(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
+def shared_folder(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A temporary folder that all processes of a parallel run share."""
     folder = tmp_path_factory.getbasetemp()
-    started = Servers(folder.parent if hasattr(pytestconfig, "workerinput") else folder)
+    return folder.parent if hasattr(pytestconfig, "workerinput") else folder
+
+
+@pytest.fixture(scope="session")
+def servers(shared_folder: Path) -> Iterator[Servers]:
+    started = Servers(shared_folder)
     yield started
     started.close()
 
@@ -219,6 +226,12 @@ def empty_database(servers: Servers) -> Iterator[str]:
     url = servers.databases().make_empty()
     yield url
     servers.databases().drop(url)
+
+
+@pytest.fixture
+def create_tables(servers: Servers, empty_database: str) -> Callable[[str], None]:
+    """Return a function that replaces `empty_database` with one that has been migrated to a revision."""
+    return lambda revision: servers.databases().reset(empty_database, Template(revision))
 
 
 @pytest.fixture

@@ -147,8 +147,8 @@ def test_every_command_is_run_or_reads_no_stored_row():
 
 
 @pytest.mark.parametrize("recording", RECORDINGS)
-def test_data_opens_through_every_command_and_route(recording, empty_database, redis_url):
-    migrations.upgrade(empty_database, revision=RELEASED[recording.partition("/")[0]].revision)
+def test_data_opens_through_every_command_and_route(recording, create_tables, empty_database, redis_url):
+    create_tables(RELEASED[recording.partition("/")[0]].revision)
     run_sql(empty_database, shop.TABLES)
     recorded.load(RELEASES / recording, empty_database, redis_url)
     migrations.upgrade(empty_database)

@@ -17,6 +17,8 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from operator import attrgetter
 from pathlib import Path
 from typing import IO, TypeVar
 from urllib.parse import urlsplit, urlunsplit
@@ -30,12 +32,13 @@ from harness.dev.process import ServiceError
 from harness.dev.server import Service, lock_folder, write_secret
 from harness.dev.valkey import Valkey
 from harness.schema.migrations import upgrade
+from harness.schema.revisions import newest_revision
 from tests.rigs import pgbouncer
 from tests.rigs.rabbitmq import INSTALL_HINT, RabbitMQ, find_server
 from tests.rigs.rabbitmq4 import RabbitMQ4, rabbitmq4_missing
 from tests.rigs.tempdir import redirect_child_tempdir
 
-__all__ = ["Databases", "Postgres", "RabbitMQ", "Servers", "Service", "Valkey", "run_sql"]
+__all__ = ["Databases", "Postgres", "RabbitMQ", "Servers", "Service", "Template", "Valkey", "run_sql"]
 
 REDIS_DATABASES = 256
 #: The migrated template database on every test server.
@@ -75,6 +78,11 @@ def with_database(url: str, name: str) -> str:
     return urlunsplit(urlsplit(url)._replace(path=f"/{name}"))
 
 
+def get_name(url: str) -> str:
+    """Return the database or virtual host of `url`."""
+    return urlsplit(url).path.lstrip("/")
+
+
 def make_folder() -> tuple[Path, IO[str]]:
     """Create and lock a directory for server data, on tmpfs if there is enough space."""
     if not (os.access(TMPFS, os.W_OK) and shutil.disk_usage(TMPFS).free > MIN_FREE_BYTES):
@@ -98,51 +106,85 @@ def run_sql(url: str, statement: str | sql.Composable, *parameters: object) -> l
             return cursor.fetchall() if cursor.description is not None else []
 
 
+@dataclass(frozen=True)
+class Template:
+    """A migrated database from which others are copied. `encoding` is the server's by default."""
+
+    revision: str = newest_revision()
+    schema: str = "core"
+    encoding: str = ""
+
+    def precedes(self, other: Template) -> bool:
+        """Return whether migrations alone turn this template into `other`."""
+        return self.revision < other.revision and replace(self, revision=other.revision) == other
+
+
+CURRENT = Template()
+
+
 class Databases:
-    """Fresh databases on one server, copied from a template that has the harness's schema."""
+    """Fresh databases on one server. Each template is migrated once, since a copy takes a fiftieth of that time."""
 
     _numbers = itertools.count(1)
 
     def __init__(self, url: str) -> None:
         self._url = url
-        self._template: str | None = None
+        self._templates: dict[Template, str] = {}
         self._connection: psycopg2.extensions.connection | None = None
 
-    def make(self) -> str:
+    def make(self, template: Template = CURRENT) -> str:
         """Create a migrated database and return its URL."""
-        if self._template is None:
-            there = run_sql(self._url, "SELECT 1 FROM pg_database WHERE datname = %s", TEMPLATE)
-            self._template = TEMPLATE if there else self._migrated()
-            # The first connection writes the relation cache file, which the copies then inherit.
-            run_sql(with_database(self._url, self._template), "SELECT 1")
-        return with_database(self._url, self._create(self._template))
+        return self._copy(self._prepare(template), self._choose_name())
 
-    def _migrated(self) -> str:
-        name = self._create("template0")
-        upgrade(with_database(self._url, name))
-        return name
-
-    def make_empty(self) -> str:
+    def make_empty(self, encoding: str = "") -> str:
         """Create a database without the schema and return its URL."""
-        return with_database(self._url, self._create("template0"))
+        options = sql.SQL(" ENCODING {} LOCALE 'C'").format(sql.Literal(encoding)) if encoding else sql.SQL("")
+        return self._copy("template0", self._choose_name(), options)
+
+    def reset(self, url: str, template: Template) -> None:
+        """Replace a database with a copy of `template`, at the same URL."""
+        self.drop(url)
+        self._copy(self._prepare(template), get_name(url))
 
     def drop(self, url: str) -> None:
         """Drop a database and disconnect its clients."""
-        name = urlsplit(url).path.lstrip("/")
-        self._run(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name)))
+        self._run(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(get_name(url))))
 
     def close(self) -> None:
-        """Remove the template."""
-        if self._template is not None:
-            self.drop(with_database(self._url, self._template))
+        """Remove the templates."""
+        for name in self._templates.values():
+            self.drop(with_database(self._url, name))
         if self._connection is not None:
             self._connection.close()
 
-    def _create(self, template: str) -> str:
-        name = f"harness_test_{os.getpid()}_{next(self._numbers)}"
-        command = sql.SQL("CREATE DATABASE {} TEMPLATE {}").format(sql.Identifier(name), sql.Identifier(template))
-        self._run(command + sql.SQL(" STRATEGY FILE_COPY" if self._copies_files() else ""))
-        return name
+    def _prepare(self, template: Template) -> str:
+        """Return the name of a template's database, after creating it if necessary."""
+        if template not in self._templates:
+            name = TEMPLATE if template == CURRENT and self._exists(TEMPLATE) else self._migrate(template)
+            # The first connection writes the relation cache file, which the copies then inherit.
+            run_sql(with_database(self._url, name), "SELECT 1")
+            self._templates[template] = name
+        return self._templates[template]
+
+    def _exists(self, name: str) -> bool:
+        return bool(run_sql(self._url, "SELECT 1 FROM pg_database WHERE datname = %s", name))
+
+    def _migrate(self, template: Template) -> str:
+        if earlier := [each for each in self._templates if each.precedes(template)]:
+            url = self.make(max(earlier, key=attrgetter("revision")))
+        else:
+            url = self.make_empty(template.encoding)
+        upgrade(url, template.schema, template.revision)
+        return get_name(url)
+
+    def _choose_name(self) -> str:
+        return f"harness_test_{os.getpid()}_{next(self._numbers)}"
+
+    def _copy(self, source: str, name: str, *options: sql.Composable) -> str:
+        command = sql.SQL("CREATE DATABASE {} TEMPLATE {}").format(sql.Identifier(name), sql.Identifier(source))
+        strategy = sql.SQL(" STRATEGY FILE_COPY" if self._copies_files() else "")
+        self._run(sql.Composed([command, *options, strategy]))
+        return with_database(self._url, name)
 
     def _run(self, command: sql.Composed) -> None:
         with self._connected().cursor() as cursor:
@@ -313,7 +355,7 @@ class Servers:
     def close_rabbitmq_url(self, url: str) -> None:
         """Remove a virtual host that `rabbitmq_url` created."""
         if self._rabbitmq is not None:
-            self._rabbitmq.server.remove_vhost(urlsplit(url).path.lstrip("/"))
+            self._rabbitmq.server.remove_vhost(get_name(url))
 
     def close(self) -> None:
         """Stop all servers and remove their data."""

@@ -27,12 +27,26 @@ BUILDER = """SELECT pid FROM pg_stat_activity WHERE datname = current_database()
     AND starts_with(query, 'CREATE INDEX CONCURRENTLY')"""
 
 
+class OldPlace(Place):
+    """A database of an earlier release, with one waiting job."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__(url)
+        self._fresh_indexes = catalog(self.database.engine, "core")["indexes"]
+        self.wait("first")
+        migrations.downgrade(url, revision=BEFORE)
+
+    def assert_upgraded(self) -> None:
+        assert migrations.current_revision(self.url) == revisions.newest_revision()
+        assert self.run("SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid") == []
+        assert catalog(self.database.engine, "core")["indexes"] == self._fresh_indexes
+
+
 @pytest.fixture
-def old(place: Place) -> Place:
-    """A database of the previous release, with one waiting job."""
-    place.wait("first")
-    migrations.downgrade(place.url, revision=BEFORE)
-    return place
+def old(database: str) -> Iterator[OldPlace]:
+    made = OldPlace(database)
+    yield made
+    made.database.dispose()
 
 
 @pytest.fixture
@@ -44,13 +58,6 @@ def large(monkeypatch: pytest.MonkeyPatch) -> None:
 def threads() -> Iterator[ThreadPoolExecutor]:
     with ThreadPoolExecutor() as pool:
         yield pool
-
-
-def assert_upgraded(place: Place) -> None:
-    assert migrations.current_revision(place.url) == revisions.newest_revision()
-    assert place.run("SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid") == []
-    migrations.upgrade(place.url, "fresh")
-    assert catalog(place.database.engine, "core")["indexes"] == catalog(place.database.engine, "fresh")["indexes"]
 
 
 def write_during_build(place: Place) -> None:
@@ -66,31 +73,31 @@ def interrupt_build(place: Place) -> None:
 
 @pytest.mark.parametrize("driver", ["psycopg2", "psycopg"])
 def test_large_inbox_accepts_writes_during_build(
-    old: Place, large: None, threads: ThreadPoolExecutor, driver: str
+    old: OldPlace, large: None, threads: ThreadPoolExecutor, driver: str
 ) -> None:
     url = old.database.url.set(drivername=f"postgresql+{driver}").render_as_string(hide_password=False)
     with report(old.url, SNAPSHOT):
         deploy = threads.submit(migrations.upgrade, url)
         write_during_build(old)
     deploy.result()
-    assert_upgraded(old)
+    old.assert_upgraded()
 
 
-def test_small_inbox_accepts_writes_behind_a_running_job(old: Place, threads: ThreadPoolExecutor) -> None:
+def test_small_inbox_accepts_writes_behind_a_running_job(old: OldPlace, threads: ThreadPoolExecutor) -> None:
     with report(old.url, WRITE):
         deploy = threads.submit(migrations.upgrade, old.url)
         write_during_build(old)
     deploy.result()
-    assert_upgraded(old)
+    old.assert_upgraded()
 
 
-def test_small_idle_inbox_does_not_wait_for_snapshots(old: Place) -> None:
+def test_small_idle_inbox_does_not_wait_for_snapshots(old: OldPlace) -> None:
     with report(old.url, SNAPSHOT):
         migrations.upgrade(old.url, timeouts=IMPATIENT)
-    assert_upgraded(old)
+    old.assert_upgraded()
 
 
-def test_migration_does_not_wait_for_its_own_lock(old: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migration_does_not_wait_for_its_own_lock(old: OldPlace, monkeypatch: pytest.MonkeyPatch) -> None:
     """The inbox may outgrow the limit between being measured and being locked."""
     migrations.upgrade(old.url, revision="0031")
     lock_if_small = index_builds._lock_if_small
@@ -102,21 +109,21 @@ def test_migration_does_not_wait_for_its_own_lock(old: Place, monkeypatch: pytes
 
     monkeypatch.setattr(index_builds, "_lock_if_small", lock_and_grow)
     migrations.upgrade(old.url, timeouts=LockTimeouts(turn=5, tries=1))
-    assert_upgraded(old)
+    old.assert_upgraded()
 
 
-def test_build_outlasts_the_role_timeouts(old: Place, large: None, threads: ThreadPoolExecutor) -> None:
+def test_build_outlasts_the_role_timeouts(old: OldPlace, large: None, threads: ThreadPoolExecutor) -> None:
     settings = "-c statement_timeout=2s -c idle_in_transaction_session_timeout=2s -c lock_timeout=1s"
     url = old.database.url.update_query_dict({"options": settings}).render_as_string(hide_password=False)
     with report(old.url, SNAPSHOT):
         deploy = threads.submit(migrations.upgrade, url)
         until(lambda: deploy.done() or old.run(f"{BUILDER} AND query_start < now() - interval '2.5 s'"), 60)
     deploy.result()
-    assert_upgraded(old)
+    old.assert_upgraded()
 
 
 def test_build_does_not_wait_for_the_deploy_that_waits_for_it(
-    old: Place, large: None, threads: ThreadPoolExecutor
+    old: OldPlace, large: None, threads: ThreadPoolExecutor
 ) -> None:
     """A session that waits for a lock has a snapshot, and a concurrent build waits for every snapshot."""
     waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
@@ -125,12 +132,12 @@ def test_build_does_not_wait_for_the_deploy_that_waits_for_it(
         until(lambda: old.run(BUILDER) and old.run(waiting), 60, "one builds and one waits")
     for deploy in deploys:
         deploy.result()
-    assert_upgraded(old)
+    old.assert_upgraded()
 
 
-def test_build_leaves_no_settings_in_pgbouncer(old: Place, large: None, pgbouncer: PgBouncer) -> None:
+def test_build_leaves_no_settings_in_pgbouncer(old: OldPlace, large: None, pgbouncer: PgBouncer) -> None:
     migrations.upgrade(pgbouncer.url)
-    assert_upgraded(old)
+    old.assert_upgraded()
     servers = [closing(psycopg2.connect(pgbouncer.url)) for _ in range(3)]
     with servers[0] as first, servers[1] as second, servers[2] as third:
         for cursor in (first.cursor(), second.cursor(), third.cursor()):
@@ -138,16 +145,16 @@ def test_build_leaves_no_settings_in_pgbouncer(old: Place, large: None, pgbounce
             assert cursor.fetchone() == ("0",)
 
 
-def test_interrupted_build_is_ignored_and_then_replaced(old: Place) -> None:
+def test_interrupted_build_is_ignored_and_then_replaced(old: OldPlace) -> None:
     interrupt_build(old)
     assert old.one("SELECT to_regclass('core.inbox_routes_idx') IS NOT NULL")
     with old.database.begin() as session:
         assert not capabilities.has(session, "core.inbox_routes_idx")
     migrations.upgrade(old.url)
-    assert_upgraded(old)
+    old.assert_upgraded()
 
 
-def test_concurrent_script_replaces_an_interrupted_build(old: Place, threads: ThreadPoolExecutor) -> None:
+def test_concurrent_script_replaces_an_interrupted_build(old: OldPlace, threads: ThreadPoolExecutor) -> None:
     interrupt_build(old)
     with closing(Shell(old.url)) as shell:
         script = shell("migrate", "--sql", "--concurrently").stdout
@@ -156,14 +163,14 @@ def test_concurrent_script_replaces_an_interrupted_build(old: Place, threads: Th
         deploy = threads.submit(psql, old.url, script)
         write_during_build(old)
     deploy.result()
-    assert_upgraded(old)
+    old.assert_upgraded()
 
 
-def test_default_script_runs_in_a_transaction_and_rejects_an_invalid_index(old: Place) -> None:
+def test_default_script_runs_in_a_transaction_and_rejects_an_invalid_index(old: OldPlace) -> None:
     interrupt_build(old)
     script = f"BEGIN; {migrations.migration_sql(since=BEFORE)}"
     with pytest.raises(psycopg2.Error, match=r'run DROP INDEX CONCURRENTLY "core"\.inbox_routes_idx and migrate again'):
         run_sql(old.url, script)
     run_sql(old.url, 'DROP INDEX CONCURRENTLY "core".inbox_routes_idx')
     run_sql(old.url, script)
-    assert_upgraded(old)
+    old.assert_upgraded()

@@ -1,7 +1,6 @@
 """A failure becomes a dead letter in a database of any encoding."""
 
 import json
-import secrets
 from functools import partial
 
 import pytest
@@ -15,10 +14,9 @@ from harness.db.dbapi.direct import first_row
 from harness.db.session import guarded
 from harness.db.urls import with_driver
 from harness.maintenance.batches import BATCH_SIZE
-from harness.schema.migrations import upgrade
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
 from tests.db.setups.deployment import Shop, change_url, count, create_accounts
-from tests.rigs.servers import run_sql, with_database
+from tests.rigs.servers import Template, run_sql
 from tests.rigs.workers import until
 
 COMPLAINT = "connexion refusée: 拒否 🙁"
@@ -26,11 +24,19 @@ JOB_ID = "café-注文"
 
 
 @pytest.fixture
-def encoded(postgres_url, encoding):
-    name = f"encoded_{secrets.token_hex(4)}"
-    run_sql(postgres_url, f"CREATE DATABASE {name} TEMPLATE template0 ENCODING '{encoding}' LOCALE 'C'")
-    yield with_database(postgres_url, name)
-    run_sql(postgres_url, f"DROP DATABASE {name} WITH (FORCE)")
+def encoded(servers, encoding):
+    """A migrated database in `encoding`."""
+    url = servers.databases().make(Template(encoding=encoding))
+    yield url
+    servers.databases().drop(url)
+
+
+@pytest.fixture
+def empty(servers, encoding):
+    """A database in `encoding` without the harness's tables."""
+    url = servers.databases().make_empty(encoding)
+    yield url
+    servers.databases().drop(url)
 
 
 @pytest.mark.parametrize("broker", ["redis", "postgresql"])
@@ -39,7 +45,6 @@ def encoded(postgres_url, encoding):
     [(layer, name) for layer in ("sessions", "asyncpg", "django") for name in ("SQL_ASCII", "LATIN1")],
 )
 def test_failures_become_dead_letters_with_intact_messages(layer, encoding, broker, encoded, redis_url, tmp_path):
-    upgrade(encoded)
     create_accounts(encoded)
     reader = f"{encoded}?client_encoding=UTF8"
     sends_only_ascii = encoding == "SQL_ASCII" and (broker == "postgresql" or layer == "sessions")
@@ -79,7 +84,6 @@ for _ in range(2):
 
 @pytest.mark.parametrize(("encoding", "broker"), [("WIN1251", "redis"), ("WIN1251", "postgresql")])
 def test_job_options_work_with_escaped_names_and_secrets_stay_masked(broker, encoded, redis_url, tmp_path):
-    upgrade(encoded)
     shop = Shop(
         "sessions", encoded, tmp_path, SHOP_OPTIONS="1", SHOP_BROKER=redis_url if broker == "redis" else "harness://"
     )
@@ -101,7 +105,6 @@ for name in OPTIONS:
 
 @pytest.mark.parametrize("encoding", ["LATIN1"])
 def test_escaped_argument_is_masked_only_if_its_sender_hides_it(encoded, tmp_path):
-    upgrade(encoded)
     create_accounts(encoded)
     shop = Shop("sessions", encoded, tmp_path)
     shop.send("""
@@ -119,7 +122,6 @@ credit.apply_async((8, "Łódź is closed"), task_id="hidden", argsrepr="(8, '**
 
 @pytest.mark.parametrize("encoding", ["LATIN1"])
 def test_credential_is_masked_across_its_escapes(encoded, tmp_path):
-    upgrade(encoded)
     create_accounts(encoded)
     shop = Shop("sessions", encoded, tmp_path)
     complaint = (
@@ -137,7 +139,6 @@ def test_credential_is_masked_across_its_escapes(encoded, tmp_path):
 
 @pytest.mark.parametrize("encoding", ["UTF8"])
 def test_queue_that_resembles_an_escape_keeps_its_name_in_utf8(encoded, redis_url, tmp_path):
-    upgrade(encoded)
     create_accounts(encoded)
     shop = Shop("sessions", encoded, tmp_path, SHOP_BROKER=redis_url, SHOP_QUEUE="caf<U+00E9>")
     shop.send("credit.delay(8)")
@@ -152,7 +153,6 @@ def test_queue_that_resembles_an_escape_keeps_its_name_in_utf8(encoded, redis_ur
 
 @pytest.mark.parametrize("encoding", ["EUC_JP"])
 def test_worker_escapes_only_the_characters_that_postgresql_rejects(encoded, redis_url, tmp_path):
-    upgrade(encoded)
     create_accounts(encoded)
     reader = f"{encoded}?client_encoding=UTF8"
     shop = Shop("django", encoded, tmp_path, SHOP_BROKER=redis_url)
@@ -214,11 +214,11 @@ def test_single_byte_encodings_keep_exactly_the_characters_of_postgresql(postgre
         ("UTF8", "SJIS", "1\u301c9"),
     ],
 )
-def test_id_finds_the_fence_that_was_written_without_escapes(encoded, client, job_id):
-    run_sql(f"{encoded}?client_encoding={client}", "CREATE TABLE fences AS SELECT %s AS id", job_id)
+def test_id_finds_the_fence_that_was_written_without_escapes(empty, client, job_id):
+    run_sql(f"{empty}?client_encoding={client}", "CREATE TABLE fences AS SELECT %s AS id", job_id)
     lookup = "SELECT count(*) FROM fences WHERE id = %(id)s AND id = %(ids)s::json ->> 0"
 
-    with create_engine(with_driver(f"{encoded}?client_encoding={client}"), poolclass=NullPool).connect() as connection:
+    with create_engine(with_driver(f"{empty}?client_encoding={client}"), poolclass=NullPool).connect() as connection:
         assert first_row(connection, lookup, {"id": job_id, "ids": json.dumps([job_id])}) == (1,)
 
 
@@ -230,9 +230,9 @@ def test_id_finds_the_fence_that_was_written_without_escapes(encoded, client, jo
         pytest.param("UTF8", "①", marks=pytest.mark.xfail(strict=True, reason="Python's codec cannot send it")),
     ],
 )
-def test_own_connections_beside_asyncpg_find_existing_fences(encoded, writer, job_id):
-    run_sql(f"{encoded}?client_encoding={writer}", "CREATE TABLE fences AS SELECT %s AS id", job_id)
-    own = AppSessions(create_async_engine(change_url(encoded, drivername="postgresql+asyncpg"))).create_database(1)
+def test_own_connections_beside_asyncpg_find_existing_fences(empty, writer, job_id):
+    run_sql(f"{empty}?client_encoding={writer}", "CREATE TABLE fences AS SELECT %s AS id", job_id)
+    own = AppSessions(create_async_engine(change_url(empty, drivername="postgresql+asyncpg"))).create_database(1)
     try:
         with own.engine.connect() as connection:
             assert first_row(connection, "SELECT count(*) FROM fences WHERE id = %(id)s", {"id": job_id}) == (1,)
@@ -241,10 +241,10 @@ def test_own_connections_beside_asyncpg_find_existing_fences(encoded, writer, jo
 
 
 @pytest.mark.parametrize("encoding", ["EUC_CN"])
-def test_role_that_may_not_use_plpgsql_sends_its_text_unchanged(create_role, encoded):
+def test_role_that_may_not_use_plpgsql_sends_its_text_unchanged(create_role, empty):
     role = create_role()
-    run_sql(encoded, "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
-    url = change_url(f"{encoded}?client_encoding=UTF8", username=role, password=role)
+    run_sql(empty, "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+    url = change_url(f"{empty}?client_encoding=UTF8", username=role, password=role)
 
     with create_engine(with_driver(url), poolclass=NullPool).connect() as connection:
         assert first_row(connection, "SELECT length(%(id)s)", {"id": "订单"}) == (2,)
@@ -259,8 +259,8 @@ def test_role_that_may_not_use_plpgsql_sends_its_text_unchanged(create_role, enc
         ("LATIN1", "LATIN1", "é<U+00E9>"),
     ],
 )
-def test_name_that_needs_no_escape_is_written_and_read_unchanged(encoded, client, job_id):
-    url = f"{encoded}?client_encoding={client}"
+def test_name_that_needs_no_escape_is_written_and_read_unchanged(empty, client, job_id):
+    url = f"{empty}?client_encoding={client}"
     run_sql(url, "CREATE TABLE fences AS SELECT %s AS id", job_id)
 
     with create_engine(with_driver(url), poolclass=NullPool).connect() as connection:
@@ -273,8 +273,6 @@ def test_name_that_needs_no_escape_is_written_and_read_unchanged(encoded, client
     [("sessions", "UTF8", "LATIN1"), ("sessions", "SQL_ASCII", "SQL_ASCII"), ("asyncpg", "EUC_JP", "EUC_JP")],
 )
 def test_send_rejects_an_id_that_its_connection_cannot_store(layer, client, encoded, tmp_path):
-    upgrade(encoded)
-
     Shop(layer, encoded, tmp_path, PGCLIENTENCODING=client).send("""
 import pytest
 with pytest.raises(Exception, match="no equivalent|codec can't|Unicode|conversion"):
@@ -287,8 +285,6 @@ credit.apply_async((7,), task_id="next")
 
 @pytest.mark.parametrize("encoding", ["UTF8"])
 def test_sender_with_a_narrower_encoding_reaches_the_queue_of_the_workers(encoded, tmp_path):
-    upgrade(encoded)
-
     Shop("sessions", encoded, tmp_path, PGCLIENTENCODING="LATIN1").send("credit.apply_async((7,), queue='店')")
 
     assert run_sql(encoded, "SELECT queue FROM core.inbox") == [("店",)]
@@ -296,7 +292,6 @@ def test_sender_with_a_narrower_encoding_reaches_the_queue_of_the_workers(encode
 
 @pytest.mark.parametrize("encoding", ["UTF8"])
 def test_workers_with_different_client_encodings_deduplicate_a_job(encoded, redis_url, tmp_path):
-    upgrade(encoded)
     create_accounts(encoded)
 
     for client in ("UTF8", "LATIN1"):
@@ -311,7 +306,6 @@ def test_workers_with_different_client_encodings_deduplicate_a_job(encoded, redi
 
 @pytest.mark.parametrize("encoding", ["SQL_ASCII"])
 def test_job_whose_id_needs_a_wider_client_encoding_is_rejected_until_it_has_one(encoded, redis_url, tmp_path):
-    upgrade(encoded)
     create_accounts(encoded)
     shop = Shop("sessions", encoded, tmp_path, SHOP_BROKER=redis_url, SHOP_OPTIONS="1")
     shop.send("""
@@ -345,7 +339,6 @@ credit.apply_async((7,), task_id="healthy")
 @pytest.mark.parametrize("encoding", ["SQL_ASCII"])
 @pytest.mark.parametrize("options", ["", "--rate 1000"], ids=["in batches", "as an operation"])
 def test_replay_refuses_only_the_job_whose_id_cannot_be_stored(options, encoded, redis_url, tmp_path):
-    upgrade(encoded)
     create_accounts(encoded)
     shop = Shop("sessions", encoded, tmp_path, SHOP_BROKER=redis_url)
     shop.send(f"credit.apply_async((7,), task_id='café')\nfor _ in range({BATCH_SIZE}): credit.delay(8)")
@@ -370,7 +363,6 @@ def test_replay_refuses_only_the_job_whose_id_cannot_be_stored(options, encoded,
 @pytest.mark.parametrize("encoding", ["SQL_ASCII"])
 @pytest.mark.parametrize(("client", "broker"), [("utf8", "redis"), ("latin1", "postgresql")])
 def test_job_is_retried_if_only_its_engine_names_an_encoding(client, broker, encoded, redis_url, tmp_path):
-    upgrade(encoded)
     setup = f"engine_args['client_encoding'] = {client!r}"
     shop = Shop("sessions", encoded, tmp_path, setup, SHOP_BROKER=redis_url if broker == "redis" else "harness://")
     shop.send("flaky.apply_async(('connexion refusée',), task_id='order')")
@@ -386,7 +378,6 @@ def test_job_is_retried_if_only_its_engine_names_an_encoding(client, broker, enc
 @pytest.mark.parametrize("encoding", ["SQL_ASCII"])
 @pytest.mark.parametrize("setup", ["", "engine_args['client_encoding'] = 'utf8'"], ids=["default", "utf8"])
 def test_rows_in_any_bytes_are_relayed_and_shown(setup, encoded, redis_url, tmp_path):
-    upgrade(encoded)
     create_accounts(encoded)
     shop = Shop("sessions", encoded, tmp_path, setup, SHOP_BROKER=redis_url)
     shop.send("credit.apply_async((8, 'refused'), task_id='order')")
@@ -416,9 +407,9 @@ with TestClient(create_app(harness), "http://localhost", headers={{"Authorizatio
 
 
 @pytest.mark.parametrize("encoding", ["SQL_ASCII"])
-def test_application_code_is_not_given_replacements_for_its_bytes(encoded):
+def test_application_code_is_not_given_replacements_for_its_bytes(empty):
     query = text(r"SELECT E'refus\351e'")
-    database = Database(encoded)
+    database = Database(empty)
     try:
         with database.engine.connect() as connection:
             assert connection.scalar(query) == "refus\ufffde"

@@ -24,9 +24,9 @@ def add_dead_letter(place, job_id):
 
 
 @pytest.fixture
-def upgraded(empty_database):
+def upgraded(create_tables, empty_database):
     """A database with an open dead letter, and one from before and after the upgrade that were discarded long ago."""
-    migrations.upgrade(empty_database, revision="0052")
+    create_tables("0052")
     place = Place(empty_database)
     with writable_by_current_code(empty_database):
         letters = [add_dead_letter(place, "earlier")]

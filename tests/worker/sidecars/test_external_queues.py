@@ -13,6 +13,7 @@ from harness.maintenance.replay import replay
 from harness.store.monitoring.activity import Activity
 from harness.worker.sidecars import external_queues
 from harness.worker.sidecars.relay import build_relay
+from tests.rigs.servers import Template
 from tests.rigs.workers import on_one_broker, until
 
 pytestmark = pytest.mark.slow
@@ -25,7 +26,6 @@ class Sender:
         self.state, self.app = state, Celery(service, broker=broker, set_as_current=False)
         self.app.conf.task_default_queue = "jobs"
         self.harness = Harness(self.app, database_url=database, schema="web", **settings)
-        self.harness.migrate()
         self.relay = build_relay(self.harness)
 
         @self.harness.job(name="credit", shared=False)
@@ -61,6 +61,13 @@ class Sender:
         self.relay.dispatcher.outlet.publish.close()
         self.harness.close()
         self.app.close()
+
+
+@pytest.fixture
+def database(servers):
+    url = servers.databases().make(Template(schema="web"))
+    yield url
+    servers.databases().drop(url)
 
 
 @pytest.fixture
