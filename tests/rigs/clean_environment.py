@@ -29,13 +29,14 @@ _UNSET = re.compile(r"PYTHONPATH|DJANGO_.*|CELERY_.*|HARNESS_.*|DATABASE_URL|VIR
 
 
 def build_wheel(shared):
-    """Build the wheel once for all the processes of a test run."""
+    """Build and unpack the wheel once for all the processes of a test run, which then share its bytecode."""
     folder = shared / "wheel"
     with (shared / "wheel.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not list(folder.glob("*.whl")):
             command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", folder, ROOT]
             subprocess.run(command, check=True, capture_output=True)
+            shutil.unpack_archive(*folder.glob("*.whl"), folder / "unpacked", "zip")
     [wheel] = folder.glob("*.whl")
     return wheel
 
@@ -114,7 +115,8 @@ class CleanEnvironment:
 
     def _add(self, name):
         if name == PROJECT:
-            shutil.unpack_archive(self._wheel, self._packages, "zip")
+            for entry in self._wheel.with_name("unpacked").iterdir():
+                (self._packages / entry.name).symlink_to(entry)
             return
         found = distribution(name)
         for entry in {file.parts[0] for file in found.files} - {"..", "__pycache__"}:

@@ -51,14 +51,10 @@ def test_current_code_runs_on_latest_revision(database: str, redis_url: str, tmp
     assert "behind this release" not in scene.text()
 
 
-def test_last_release_runs_on_newer_revisions(empty_database: str, redis_url: str, tmp_path: Path) -> None:
+def test_last_release_runs_on_newer_revisions(
+    last: releases.Release, empty_database: str, redis_url: str, tmp_path: Path
+) -> None:
     """The released worker starts on a newer schema. The last step is a simulated next release."""
-    try:
-        last = released(releases.LAST.name, tmp_path)
-    except NoRelease as error:
-        if EVERY_REVISION:
-            raise
-        pytest.skip(str(error))
     assert last.newest() == releases.LAST.revision
     newer = KNOWN[KNOWN.index(last.newest()) + 1 :] if EVERY_REVISION else KNOWN[-1:]
     next_one = with_migration(tmp_path, ADDITIVE)
@@ -98,14 +94,12 @@ def test_rollout_under_load(empty_database: str, redis_url: str, tmp_path: Path)
     )
 
 
-def test_last_release_and_current_code_share_a_queue(empty_database: str, redis_url: str, tmp_path: Path) -> None:
+def test_last_release_and_current_code_share_a_queue(
+    last: releases.Release, empty_database: str, redis_url: str, tmp_path: Path
+) -> None:
     """Either worker may retry, recover or replay what the other one left, before and after the migration."""
-    last = [*releases.RELEASED.values()][-1]
-    try:
-        old = Deployment(released(last.name, tmp_path), empty_database, redis_url, tmp_path)
-    except NoRelease as error:
-        pytest.skip(str(error))
-    migrations.upgrade(empty_database, revision=last.revision)
+    old = Deployment(last, empty_database, redis_url, tmp_path)
+    migrations.upgrade(empty_database, revision=releases.LAST.revision)
     old.prepare()
     with old.worker():
         new = Deployment(this(), empty_database, redis_url, tmp_path)
