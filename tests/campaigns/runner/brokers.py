@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
-import urllib.request
+from base64 import b64encode
 from functools import cached_property
+from http import HTTPStatus
 from typing import Any, ClassVar, Self
+from urllib.error import HTTPError
 from urllib.parse import quote, urlsplit
+from urllib.request import Request
 
 import pytest
+from tenacity import retry, retry_if_exception, stop_after_attempt, wait_fixed
 
 from tests.rigs.queues import messages
 from tests.rigs.servers import Servers, Service, Valkey, rabbitmq_missing, run_sql
+from tests.rigs.urls import read_url
 
 
 class Broker:
@@ -139,16 +144,19 @@ def get_broker(name: str) -> type[Broker]:
     return (BROKERS | VOLATILE)[name]
 
 
+def _is_server_error(error: BaseException) -> bool:
+    return isinstance(error, HTTPError) and error.code == HTTPStatus.INTERNAL_SERVER_ERROR
+
+
+@retry(retry=retry_if_exception(_is_server_error), stop=stop_after_attempt(5), wait=wait_fixed(0.2), reraise=True)
 def list_queues(api: str, broker_url: str) -> list[dict[str, Any]]:
-    """Return the queues of a virtual host from RabbitMQ's management API, whose URL includes the credentials."""
+    """Return the queues of a virtual host from RabbitMQ's management API, whose URL includes the credentials.
+
+    That API occasionally answers 500, which says nothing about the harness.
+    """
     # urllib does not accept credentials in a URL.
     parts = urlsplit(api)
     vhost = quote(urlsplit(broker_url).path.lstrip("/") or "/", safe="")
     url = f"{parts.scheme}://{parts.hostname}:{parts.port}{parts.path}queues/{vhost}"
-    passwords = urllib.request.HTTPPasswordMgrWithPriorAuth()
-    passwords.add_password(None, url, parts.username or "", parts.password or "", is_authenticated=True)
-    opener = urllib.request.build_opener(
-        urllib.request.ProxyHandler({}), urllib.request.HTTPBasicAuthHandler(passwords)
-    )
-    with opener.open(url, timeout=20) as answer:
-        return list(json.load(answer))
+    login = b64encode(f"{parts.username}:{parts.password}".encode()).decode()
+    return list(json.loads(read_url(Request(url, headers={"Authorization": f"Basic {login}"}))))
