@@ -131,7 +131,7 @@ class Twins:
     @pytest.fixture(autouse=True)
     def nothing_is_left_unawaited(self, site):
         yield
-        assert not re.findall(r".*(?:never awaited|never retrieved|different loop|DeprecationWarning).*", site.text())
+        assert not re.findall(r"(?:never awaited|never retrieved|different loop|DeprecationWarning).*", site.text())
 
     def test_async_job_leaves_what_its_def_twin_leaves(self, site, specification, task, rows, attempts, reason):
         observe_twin = specification(task)
