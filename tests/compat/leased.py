@@ -9,6 +9,7 @@ from pathlib import Path
 
 from harness.dev.process import ProcessTree
 from tests.compat.app import leased_shop
+from tests.rigs.forked import Forked
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT, until
 
@@ -32,14 +33,20 @@ class Site(ExitStack):
 
     def start_worker(self, release, queues="shop", concurrency=3):
         """Start a worker and wait until it is ready."""
-        command = [sys.executable, "-m", "celery", "--workdir", str(APPS), "-A", f"{self.script.stem}:app", "worker"]
+        command = ["--workdir", str(APPS), "-A", f"{self.script.stem}:app", "worker"]
         command += ["-lINFO", f"-c{concurrency}", f"-Q{queues}", f"-n{queues}@test"]
         command += ["--without-gossip", "--without-mingle"]
         log = self.folder / f"{queues}.log"
         env = release.environment(**self.environment)
-        worker = ProcessTree(command, folder=self.folder, log=log, death_signal=signal.SIGKILL, env=env)
+        if release.tree == ROOT:  # the code that these tests have imported
+            log.touch()
+            worker = Forked(command, self.folder, env, log)
+        else:
+            command = [sys.executable, "-m", "celery", *command]
+            worker = ProcessTree(command, folder=self.folder, log=log, death_signal=signal.SIGKILL, env=env)
         self.callback(worker.kill_all)
-        worker.wait_until(lambda: " ready." in log.read_text(), 240, f"a worker of {release.name}")
+        until(lambda: " ready." in log.read_text() or worker.poll() is not None, 240, f"a worker of {release.name}")
+        assert worker.poll() is None, log.read_text()[-3000:]
         return worker
 
     def start_client(self, release):

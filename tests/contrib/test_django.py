@@ -11,6 +11,7 @@ from celery import Celery
 from sqlalchemy import make_url
 
 from harness.testing import Worker
+from tests.rigs import forked
 from tests.rigs.advice import find_advice
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT, State
@@ -36,8 +37,17 @@ def environment(database, variant="", broker="memory://"):
 
 
 def python(env, *arguments):
-    command = [sys.executable, *arguments]
-    done = subprocess.run(command, env=os.environ | env, cwd=EXAMPLE, capture_output=True, text=True, timeout=280)
+    """Run a program in a new interpreter, whose imports come in the project's own order."""
+    options = {"env": os.environ | env, "cwd": EXAMPLE, "capture_output": True, "text": True, "timeout": 280}
+    return check_output(subprocess.run([sys.executable, *arguments], **options))
+
+
+def manage(env, *arguments):
+    """Run a management command in a forked process, which skips most imports."""
+    return check_output(forked.celery(["manage.py", *arguments], os.environ | env, EXAMPLE, timeout=280))
+
+
+def check_output(done):
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
 
@@ -93,14 +103,14 @@ def test_manage_commands(empty_database):
     assert "(harness.W003) The harness's tables are missing" in report
     assert "written elsewhere: sessions.Session." in report
     python(env, "manage.py", "migrate")
-    assert "Harness tables" not in python(env, "manage.py", "migrate", "--database=replica")
+    assert "Harness tables" not in manage(env, "migrate", "--database=replica")
     arguments = ["--args", '["buyer@example.com", 1]', "--job-id", "one", "--json", "--settings=shop.settings"]
-    output = python(env, "manage.py", "harness", "enqueue", "shop.tasks.credit_points", *arguments)
+    output = manage(env, "harness", "enqueue", "shop.tasks.credit_points", *arguments)
     assert json.loads(output)["job_id"] == "one"
     postponed = ["harness", "inbox", "postpone", "one", "--for=1h"]
     script = f"from django.core.management import call_command as c; c(*{postponed}); c('harness', 'job', 'one')"
     for arguments in (["shell", "-c", script], ["harness", "job", "one"]):
-        assert " python manage.py harness inbox now one" in python(env, "manage.py", *arguments)
+        assert " python manage.py harness inbox now one" in manage(env, *arguments)
 
 
 @pytest.mark.slow
@@ -112,7 +122,7 @@ def test_migrate_through_another_alias_of_the_database_creates_the_tables(empty_
         migrate_tables("other")
         migrate_tables("admin")
     """
-    skipped, applied = python(env, "manage.py", "shell", "-v0", "-c", script).splitlines()
+    skipped, applied = manage(env, "shell", "-v0", "-c", script).splitlines()
     assert skipped.endswith("'other' is not known to be their database. Run manage.py migrate --database default.")
     assert ("--grants not_created_yet" in applied) == ("APP_ROLE" in more)
     with closing(State(empty_database)) as state:
@@ -130,7 +140,7 @@ def test_migrate_through_another_alias_of_the_database_creates_the_tables(empty_
 def test_worker_applies_each_job_once(request, database, redis_url, tmp_path, variant):
     url = request.getfixturevalue("pgbouncer").url if variant == "pgbouncer" else database
     env = environment(url, f"{variant} results", redis_url)
-    python(env, "manage.py", "migrate")
+    manage(env, "migrate")
     worker = Worker("shop", tmp_path, broker_url=redis_url, database_url=database, service="shop", environment=env)
     with closing(State(database)) as state, Celery(broker=redis_url, set_as_current=False) as client, worker:
         state.sql("INSERT INTO shop_account (email, points) VALUES ('buyer@example.com', 0)")
@@ -162,7 +172,7 @@ def test_migrate_gives_a_once_database_only_its_table(servers, empty_database):
             call_command("migrate", "contenttypes", database=alias)
         call_command("harness", "migrate", "--check")
     """
-    output = python(env, "manage.py", "shell", "-v0", "-c", script)
+    output = manage(env, "shell", "-v0", "-c", script)
     assert "Harness tables: the table of once() is up to date." in output
     assert "core.once_fences of django:admin: up to date" in output  # it leads to the harness's own database
     assert run_sql(ledger, "SELECT tablename FROM pg_tables WHERE schemaname = 'core'") == [("once_fences",)]
@@ -173,7 +183,7 @@ def test_migrate_gives_a_once_database_only_its_table(servers, empty_database):
 def test_djangos_tests_get_an_empty_table_in_a_once_database(servers, real_database):
     ledger = servers.databases().make_empty()
     env = environment(real_database, "ledger") | {"LEDGER": make_url(ledger).database}
-    assert "Ran 2 tests" in python(env, "manage.py", "test", "tests.contrib.project.ledger_cases")
+    assert "Ran 2 tests" in manage(env, "test", "tests.contrib.project.ledger_cases")
     assert run_sql(ledger, "SELECT to_regnamespace('core')") == [(None,)]
     servers.databases().drop(ledger)
 
@@ -181,7 +191,7 @@ def test_djangos_tests_get_an_empty_table_in_a_once_database(servers, real_datab
 @pytest.mark.slow
 def test_mounted_console_acts_as_the_sites_user_until_that_user_is_deactivated(place):
     env = environment(place.url)
-    python(env, "manage.py", "migrate")
+    manage(env, "migrate")
     letter = place.dead("one", "shop.tasks.credit_points", "shop")
     python(env, "-m", "tests.contrib.project.console_site")
     assert ("replayed", "kim", None) in place.audit(letter)

@@ -18,6 +18,7 @@ import tempfile
 import time
 import warnings
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from tests.rigs import spares
@@ -29,8 +30,8 @@ _fork_server.set_forkserver_preload(["tests.rigs.preloaded", __name__])
 class Forked:
     """A forked process that implements the part of `subprocess.Popen` that the tests use.
 
-    `arguments` go to `celery`, or to `python` if the first ends in .py. `errors` is a separate file for stderr.
-    `programs` is the number of its own Python subprocesses to fork as well (see `spares`).
+    `arguments` go to `celery`, or to `python` if the first is -m or ends in .py. `errors` is a separate file for
+    stderr. `programs` is the number of its own Python subprocesses to fork as well (see `spares`).
     """
 
     def __init__(
@@ -52,6 +53,8 @@ class Forked:
         self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
+        self.log = log
+        self._is_killed = False
         while self.poll() is None and not _leads_its_session(self.pid):
             time.sleep(0.002)
 
@@ -79,6 +82,14 @@ class Forked:
 
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
+
+    def kill_all(self) -> None:
+        """Send SIGKILL to the process and its descendants, as `ProcessTree` does."""
+        if not self._is_killed:
+            with suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGKILL)
+            self.wait()
+            self._is_killed = True  # the group ID may now be reused
 
 
 def celery(
@@ -115,14 +126,19 @@ def _run(
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
+    time.tzset()
     if action := environment.get("PYTHONWARNINGS"):
         warnings.simplefilter(action)  # Python reads the variable only at startup
+    sys.path[:0] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
     if programs:
         spares.keep(programs)
     try:
         if arguments[0].endswith(".py"):
             sys.argv, sys.path[:0] = arguments, [str(folder)]
             runpy.run_path(arguments[0], run_name="__main__")
+        elif arguments[0] == "-m":
+            sys.argv, sys.path[:0] = arguments[1:], [str(folder)]
+            runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
         else:
             from celery.__main__ import main
 

@@ -7,8 +7,10 @@ Do not add `sentry_sdk`: it imports `gevent.monkey`, which some test apps take f
 import gc
 
 gc.disable()  # these imports create no garbage
+import traceback
 from functools import cache
 
+import celery.__main__
 import celery.app.control
 import celery.app.events
 import celery.app.log
@@ -23,13 +25,15 @@ import celery.worker.consumer.delayed_delivery
 import kombu.transport.redis
 import psycopg2.extras
 import redis.utils
-from billiard import popen_fork, sharedctypes
+from billiard import popen_fork, sharedctypes, synchronize
 from billiard.util import get_pdeathsig
 
 import harness.app
 import harness.ops.cli.main
+import harness.options
 import harness.schema.migrations
 import harness.testing.worker
+import harness.transaction.adapters
 import harness.wiring
 from harness.db.database import Database
 from harness.store.store import Store
@@ -44,5 +48,7 @@ celery.utils.imports.entry_points = cache(celery.utils.imports.entry_points)
 celery.utils.imports.load_extension_class_names("celery.result_backends")
 # redis-py looks up its own version to send it to the server.
 redis.utils.get_lib_version()
+# The first traceback imports its colours.
+traceback.format_stack()
 gc.freeze()
 gc.enable()

@@ -234,7 +234,9 @@ class Worker:
 class ForkedWorker(Worker):
     """A worker that starts faster. Unsuitable for testing startup or CELERY_* variables, which are read on import."""
 
-    def _process(self, arguments: list[str]) -> Forked:
+    def _process(self, arguments: list[str]) -> "subprocess.Popen[bytes] | Forked":
+        if "gevent" in arguments:  # it must patch the standard library before the first import
+            return super()._process(arguments)
         return Forked(arguments, ROOT, self.environment, self.log)
 
 

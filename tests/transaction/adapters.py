@@ -2,7 +2,7 @@
 
 from uuid import uuid4
 
-from tests.rigs.workers import Worker, until
+from tests.rigs.workers import ForkedWorker, until
 
 OWN = ("own-psycopg2", "own-psycopg")
 DJANGO = ("django-psycopg2", "django-psycopg")
@@ -12,7 +12,7 @@ SESSIONS = SYNC_SESSIONS + ASYNC
 ALL = OWN + DJANGO + SESSIONS
 
 
-class Site(Worker):
+class Site(ForkedWorker):
     app = "tests.transaction.app"
 
     def send(self, task, job_id=None):

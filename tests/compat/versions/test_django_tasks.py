@@ -6,12 +6,12 @@ from importlib.metadata import version
 
 import pytest
 
-from tests.rigs.workers import ROOT, Worker
+from tests.rigs.workers import ROOT, ForkedWorker
 
 __test__ = int(version("django").partition(".")[0]) >= 6
 
 
-class DjangoTasksWorker(Worker):
+class DjangoTasksWorker(ForkedWorker):
     app = "tests.compat.versions.django_tasks_app"
 
 

@@ -60,11 +60,13 @@ def save(block: Block, folder: Path) -> None:
         (folder / block.title).write_text(block.text)
 
 
-def run_tests(file: str, environment: Mapping[str, str], folder: Path, workers: int = 0) -> CompletedProcess[str]:
-    """Run pytest on a file in `folder`. The first `workers` workers that it starts are forked."""
+def run_tests(file: str, environment: Mapping[str, str], folder: Path, workers: int = 1) -> CompletedProcess[str]:
+    """Run pytest on a file in `folder`. The first `workers` workers that it starts are forked.
+
+    A rehearsal restarts its worker. Do not count that start: its wrappers must precede the harness's imports.
+    """
     arguments = ["-q", "-p", "no:cacheprovider", *NO_OTHER_PLUGINS, "--rootdir", ".", file]
-    (folder / "run_tests.py").write_text(f"import sys, pytest\nsys.exit(pytest.main({arguments}))\n")
-    return celery(["run_tests.py"], environment, folder, programs=workers)
+    return celery(["-m", "pytest", *arguments], environment, folder, programs=workers)
 
 
 def name(page: Path) -> str:

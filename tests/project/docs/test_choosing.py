@@ -195,7 +195,7 @@ def test_status_row_and_stored_files_on_django(environment, tmp_path):
     for name, text in DJANGO.items():
         (tmp_path / name).write_text(text)
     save_status_row_recipes(tmp_path, "reports/tasks.py")
-    done = forked.celery(["check.py"], environment, tmp_path)
+    done = forked.celery(["check.py"], environment, tmp_path, programs=1)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

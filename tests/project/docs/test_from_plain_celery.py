@@ -131,5 +131,5 @@ def test_recipe_counts_mails_and_calls(environment, tmp_path) -> None:
 @pytest.mark.process
 def test_django_job_passes_its_rehearsal(environment, tmp_path) -> None:
     save_django_project(tmp_path, {})
-    done = forked.celery(["check.py"], environment | {"DJANGO_SETTINGS_MODULE": "shop.settings"}, tmp_path)
+    done = forked.celery(["check.py"], environment | {"DJANGO_SETTINGS_MODULE": "shop.settings"}, tmp_path, programs=1)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -24,8 +24,7 @@ def run_checks(
     command = [*map(str, options), *NO_OTHER_PLUGINS, *arguments]
     environment = kept | urls | {"DRIVER": driver, "TMPDIR": str(folder), "TERM": "dumb"} | environment
     if is_forked:
-        (script := folder / "run_checks.py").write_text("import sys, pytest\nsys.exit(pytest.main())\n")
-        done = forked.celery([str(script), *command], environment, PROJECT, timeout=800)
+        done = forked.celery(["-m", "pytest", *command], environment, PROJECT, timeout=800)
     else:
         done = subprocess.run(
             [sys.executable, "-m", "pytest", *command], cwd=PROJECT, env=environment, capture_output=True, text=True

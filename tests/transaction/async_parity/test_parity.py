@@ -7,7 +7,7 @@ import pytest
 import redis
 from kombu import Connection
 
-from tests.rigs.workers import State, Worker, client, until
+from tests.rigs.workers import ForkedWorker, State, client, until
 from tests.transaction.async_parity.peers import Http, Nats, serve
 
 RUNS = 3
@@ -23,7 +23,7 @@ LEFTOVERS = (
 CLIENTS = tuple(f"shares_{name}" for name in ("httpx", "aiohttp", "redis", "nats", "psycopg_pool", "own_client"))
 
 
-class Site(Worker):
+class Site(ForkedWorker):
     app = "tests.transaction.async_parity.app"
 
     def run(self, task, key, **headers):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.rigs.workers import Worker, client, until
+from tests.rigs.workers import ForkedWorker, client, until
 
 #: For each of three jobs.
 MESSAGES, KEYS = 100, 50
@@ -12,7 +12,7 @@ CONNECTIONS = """SELECT count(*) FROM pg_stat_activity
 FOR_TRACKED_TASKS = 20 + 1 + 2
 
 
-class BurstWorker(Worker):
+class BurstWorker(ForkedWorker):
     app = "tests.worker.connections.burst_app"
 
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.rigs.workers import Worker, client, until
+from tests.rigs.workers import ForkedWorker, client, until
 
 pytestmark = pytest.mark.slow
 
 
-class StallingWorker(Worker):
+class StallingWorker(ForkedWorker):
     app = "tests.worker.reporting.stalling_app"
 
 
