@@ -111,7 +111,7 @@ class Template:
     """A migrated database from which others are copied. `encoding` is the server's by default."""
 
     revision: str = newest_revision()
-    schema: str = "core"
+    schemas: tuple[str, ...] = ("core",)
     encoding: str = ""
 
     def precedes(self, other: Template) -> bool:
@@ -174,7 +174,8 @@ class Databases:
             url = self.make(max(earlier, key=attrgetter("revision")))
         else:
             url = self.make_empty(template.encoding)
-        upgrade(url, template.schema, template.revision)
+        for schema in template.schemas:
+            upgrade(url, schema, template.revision)
         return get_name(url)
 
     def _choose_name(self) -> str:

@@ -65,7 +65,7 @@ class Sender:
 
 @pytest.fixture
 def database(servers):
-    url = servers.databases().make(Template(schema="web"))
+    url = servers.databases().make(Template(schemas=("core", "web")))
     yield url
     servers.databases().drop(url)
 
