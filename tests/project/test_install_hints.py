@@ -42,4 +42,4 @@ def test_console_names_only_the_missing_packages(monkeypatch: pytest.MonkeyPatch
     shell = Shell("postgresql://ann@127.0.0.1:1/none")
     error = shell("console", code=1).stderr
     shell.close()
-    assert error.rstrip().endswith("pip install 'fastapi>=0.171' 'jinja2>=3.1.2'")
+    assert error.rstrip().endswith("pip install 'fastapi>=0.173' 'jinja2>=3.1.2'")

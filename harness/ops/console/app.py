@@ -69,8 +69,7 @@ def create_app(harness: Runtime) -> FastAPI:
     app = FastAPI(
         title="Celery job harness",
         openapi_url=f"{API}/openapi.json",
-        docs_url=None,
-        redoc_url=None,
+        docs=None,
         dependencies=[Depends(api.reject_repeats)],
     )
     app.state.harness = harness

@@ -5,7 +5,7 @@ from importlib.metadata import PackageNotFoundError, version
 lazy from packaging.requirements import Requirement
 
 REQUIREMENTS = (
-    "fastapi>=0.171",
+    "fastapi>=0.173",
     "jinja2>=3.1.2",
     "prometheus-client>=0.20",
     "python-multipart>=0.0.18",

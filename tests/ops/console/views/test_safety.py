@@ -113,6 +113,12 @@ def test_every_mutating_route_rejects_unknown_parameters(console):
             assert "Unknown query parameter 'dry_run'" in response.json()["detail"], path
 
 
+def test_console_serves_its_schema_without_fastapis_pages(console):
+    """Those pages load scripts from other sites."""
+    client = console.client(*Permission)
+    assert [client.get(path).status_code for path in (f"{API}/openapi.json", "/docs", "/redoc")] == [200, 404, 404]
+
+
 def test_rejected_audit_entry_returns_503_and_changes_nothing(console, place):
     place.dead("a")
     place.wait("b")
