@@ -1,5 +1,6 @@
 """List the frames of a traceback, and find the application's among them."""
 
+import os
 import re
 import sysconfig
 import textwrap
@@ -14,7 +15,8 @@ MAX_FRAMES = 5
 #: The most exceptions that a stack describes, and the frames that they share. Sentry rejects an event over 1 MB.
 MAX_ERRORS = 25
 _MAX_STACK_FRAMES = 400
-HARNESS_FOLDER = str(Path(__file__).resolve().parents[1]) + "/"
+#: As frames spell it: Python resolves no link in the path from which it imports.
+HARNESS_FOLDER = os.path.dirname(os.path.dirname(__file__)) + "/"
 _STDLIB = sysconfig.get_paths()["stdlib"] + "/"
 _IMPORTED_AT = time.time()
 #: The folder of an installed file, and its top-level package.
