@@ -15,7 +15,7 @@ STUB = """#!/bin/sh
 echo "$0 $*" | grep -qvF -e "$FAILING"
 """
 PREPARATION = [".ci/install_servers", "make setup"]
-CHECKS = ["make -k lint bytecode", ".ci/stranger"]
+CHECKS = ["make -k -j2 lint bytecode", ".ci/stranger"]
 EXTENDED = "make test-extended WITHOUT=exhaustive"
 
 
