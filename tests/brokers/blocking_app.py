@@ -9,9 +9,11 @@ import psycopg2
 from celery import Celery
 
 from harness import Harness
+from tests.rigs.result_files import write_results_atomically
 
 FOLDER = Path(os.environ["FOLDER"])
 
+write_results_atomically()
 app = Celery("shop", broker=os.environ["BROKER_URL"], backend=f"file://{FOLDER}")
 app.conf.update(json.loads(os.environ["TEST_SETTINGS"]), harness_watch="off")
 harness = Harness(app)

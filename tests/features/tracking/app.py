@@ -16,9 +16,12 @@ from celery.exceptions import Ignore, Reject
 from celery.worker.request import Request
 from sqlalchemy import create_engine, make_url, text
 
+from tests.rigs.result_files import write_results_atomically
+
 FOLDER = Path(os.environ["FOLDER"])
 engine = create_engine(make_url(os.environ["HARNESS_DATABASE_URL"]).set(drivername="postgresql+psycopg2"))
 
+write_results_atomically()
 app = Celery("shop", broker=os.environ["BROKER_URL"], backend=f"file://{FOLDER}")
 app.conf.update(task_default_queue="jobs", worker_lost_wait=0.5)
 app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))

@@ -11,10 +11,12 @@ from pathlib import Path
 from celery import Celery, signals
 
 from harness import Harness
+from tests.rigs.result_files import write_results_atomically
 
 FOLDER = Path(os.environ["FOLDER"])
 HOLDS = os.environ["HOLDS"]
 
+write_results_atomically()
 app = Celery("shop", broker=os.environ["BROKER_URL"], backend=f"file://{FOLDER}")
 app.conf.update(json.loads(os.environ["TEST_SETTINGS"]), harness_watch="off")
 harness = Harness(app)

@@ -12,10 +12,12 @@ from celery.worker.control import control_command
 
 from harness import Harness
 from harness.outcomes.outcome import AlertSent, Relayed
+from tests.rigs.result_files import write_results_atomically
 
 FOLDER = Path(os.environ["FOLDER"])
 VARIATIONS = os.environ.get("VARIATIONS", "").split()
 
+write_results_atomically()
 app = Celery("shop", broker=os.environ["BROKER_URL"], backend=f"file://{FOLDER}")
 app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))
 harness = Harness(app, track=["*"])
